@@ -64,11 +64,7 @@ PARTS: Final = (
             "hansa.analytics",
             "hansa.cross_validation",
         ),
-        adapters=(
-            "hansa._compat.queries.footprints",
-            "hansa._compat.queries.table_one",
-            "hansa.remote.queries",
-        ),
+        adapters=("hansa.remote.queries",),
     ),
     Part(
         name="vertical learning",

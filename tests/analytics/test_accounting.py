@@ -24,7 +24,6 @@ from hansa.deployment.wire.worker_messages import Result
 from hansa.deployment.worker.result import wrap_message
 from hansa.presentation.accounting import AbsentLabel, Exclusion
 from hansa.simulation import Crash, FaultPlan
-from hansa.simulation.engine.party import SimulatedParty
 from tests.analytics.separate_tables import SECURE, ask, read_apart
 from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import SITES
@@ -208,15 +207,6 @@ def test_noisy_answer_has_a_remark_in_place_of_counts():
     assert run.results["server"].accounting is UNSET
     assert "not counted" in run.results["server"].sentences[-1]
     assert {message.delta.array.size for message in run.view("server").of(Contribution)} == {2}
-
-
-def test_run_with_an_older_machine_sends_only_the_sums_of_that_release(monkeypatch):
-    monkeypatch.setattr(SimulatedParty, "may_have_older_peers", True)
-    plan = hs.Plan(Analysis(query=Histogram("x", (0.0,)), min_rows=1))
-    run = hs.simulate(plan, hs.data.load(draw_sites()), record=("server",))
-    assert run.results["server"].accounting is UNSET
-    assert "before 0.4.0" in run.results["server"].sentences[-1]
-    assert {message.delta.array.size for message in run.view("server").of(Contribution)} == {4}  # counts and weights
 
 
 def test_result_files_have_the_accounting_and_an_older_member_can_decode_the_answer(tmp_path):

@@ -94,15 +94,6 @@ def test_many_rows_without_a_person_have_a_warning():
     assert "A few clusters hold many of the rows" in " ".join(answer.sentences)
 
 
-def test_older_peers_get_a_warning_in_place_of_clusters(monkeypatch):
-    monkeypatch.setattr("hansa.simulation.engine.party.SimulatedParty.may_have_peers_before_0_5", True)
-    answer = ask(Regression(formula=FORMULA, robust=True), VISITS, person="mrn")
-
-    assert "treat the rows as independent" in " ".join(answer.sentences)
-    assert "clusters" not in answer.notes
-    assert not answer.accounting.people_used
-
-
 def test_an_answer_without_inference_has_people_and_no_warning():
     answer = ask(Statistics(("dose",)), VISITS, person="mrn")
     assert answer.accounting.people_used == 150

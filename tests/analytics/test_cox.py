@@ -6,11 +6,9 @@ import pytest
 from scipy import optimize
 
 import hansa as hs
-from hansa._compat.queries.flags import write_peers
 from hansa.analytics import Analysis, Answer, Cox, Table
 from hansa.analytics.inference import concordance, cox_merging
 from hansa.analytics.inference.follow_up import FollowUp
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import ConfigError, HansaError, RunError
 from tests.analytics.cohorts import (
     COHORT,
@@ -157,20 +155,6 @@ def test_pooled_risk_sets_are_clustered_only_if_the_plan_may_expose_rows():
     assert ask(query, twice, person="patient", min_rows=1).notes["clusters"] == len(PEOPLE)
     with pytest.raises(HansaError, match="min_rows"):
         ask_nodes(make_query("age", grid=DAILY, cluster="patient"), twice)
-
-
-@pytest.mark.parametrize("settings", [{"strata": "site"}, {}])
-def test_sums_of_0_4_test_proportional_hazards_only_with_pooled_risk_sets(settings):
-    query = Cox(("age", "female"), "days", robust=True, **settings)
-    table = make_table(COHORT)
-
-    state = query.first()
-    while isinstance(state, dict):
-        sums = {name: 1.0 * values for name, values in query.sums(table, state).items()}
-        assert not any(name.startswith("extended") for name in sums)
-        state = query.next(state, {**sums, **write_peers(Peers(WireFeature.POOLED_HAZARDS_TEST.protocol))})
-
-    assert ("not tested" in str(state)) == ("proportional hazards" not in state.tables) == bool(settings)
 
 
 @pytest.mark.slow

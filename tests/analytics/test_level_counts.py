@@ -5,8 +5,6 @@ import pytest
 
 from hansa.analytics import Cox, MetaAnalysis, MixedModel, Regression, Statistics, Study
 from hansa.analytics.disclosure.footprints import FootprintLayout
-from hansa.analytics.rounds.setup import QuerySetup
-from hansa.core.wire_features import Peers
 from hansa.errors import HansaError
 from tests.analytics import simulation
 from tests.analytics.sparse_trial import CHECKED, PER_SITE, TRUSTED, ask, draw_trial, in_both_profiles, logistic
@@ -115,9 +113,3 @@ def test_two_models_do_not_count_levels_that_differ_in_one_person():
     frame = draw_trial(20).assign(weak=1 * (np.arange(600) < 61))
     answer = ask(Study({name: logistic(f"bleed ~ arm + {name} + age") for name in ("frail", "weak")}), frame)
     assert [list(read_counts(model)) for model in answer.tables.values()] == [["arm", "frail"], ["arm"]]
-
-
-def test_run_with_an_older_machine_has_no_counts(monkeypatch):
-    make_first_state = QuerySetup.make_first_state
-    monkeypatch.setattr(QuerySetup, "make_first_state", lambda setup, _: make_first_state(setup, Peers(4)))
-    assert not read_counts(ask(logistic("bleed ~ arm"), draw_trial()))

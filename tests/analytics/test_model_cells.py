@@ -19,7 +19,6 @@ from hansa.analytics import (
     Study,
     Validation,
 )
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import HansaError, RunError
 from hansa.privacy.threat_models import Situation, find_threat_model
 from tests.analytics.sparse_trial import CHECKED, PER_SITE, ROWS, TRUSTED, ask, draw_trial, in_both_profiles, logistic
@@ -246,16 +245,6 @@ def test_an_interaction_with_site_hides_the_effect_at_the_reference_site():
 def test_other_uses_of_the_site_and_stricter_nodes_need_per_site_output(settings, policy):
     with pytest.raises(HansaError, match="per_site_output"):
         ask(logistic("bleed ~ arm + site", **settings), draw_trial(), policy)
-
-
-@pytest.mark.slow
-def test_with_an_older_machine_the_answer_says_what_is_not_checked(monkeypatch):
-    older = Peers(WireFeature.MODEL_CELLS.protocol - 1)
-    monkeypatch.setattr("hansa.analytics.analysis.get_peers", lambda me: older)
-
-    assert "not checked for small counts" in " ".join(ask(logistic("bleed ~ frail"), draw_trial()).sentences)
-    with pytest.raises(HansaError, match="per_site_output"):
-        ask(logistic("bleed ~ arm + site"), draw_trial())
 
 
 @pytest.mark.slow

@@ -275,14 +275,3 @@ def test_related_variable_is_rounded_and_leaves_the_others_exact(categorical):
     np.testing.assert_allclose(table[~is_of_flag], exact[~is_of_flag])
     assert answer.tables["formatted"].get_texts("arm=a")[1].startswith("~")
     assert np.isnan(answer.tables["tests"]["p_value"]["high"])
-
-
-def test_run_with_an_older_machine_protects_missing_values_with_the_rare_ones(monkeypatch):
-    monkeypatch.setattr("hansa.simulation.engine.party.SimulatedParty.may_have_peers_before_0_5", True)
-    rows = make_trial()
-    rows.loc[0, "bmi"] = np.nan
-    rows.loc[1, "grade"] = 4
-    column = ask(TableOne(("bmi",), "arm", categorical=("grade",)), rows, at_nodes=True)["all"]
-
-    assert np.isnan([column["grade missing"], column["grade=1 n"]]).all()
-    assert (column["bmi missing"], column["bmi mean"]) == (1, pytest.approx(rows.bmi.mean()))

@@ -1,12 +1,10 @@
-"""A query that began on machines without today's output checks is finished after all of them were upgraded."""
+"""A query whose checkpoint has another layout starts again, and gets the same answer."""
 
 import numpy as np
 import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Regression, Statistics, Study
-from hansa.core.wire_features import Peers
-from hansa.simulation.engine.party import SimulatedParty
 from tests.analytics.query_data import DATA
 from tests.simulation.cases import CallbackTracker
 
@@ -19,18 +17,21 @@ def interrupt(record):
 
 
 @pytest.mark.parametrize("is_study", [False, True])
-def test_query_starts_again_with_the_checks_that_the_parties_now_require(is_study, tmp_path, monkeypatch):
+def test_query_starts_again_from_a_checkpoint_of_another_layout(is_study, tmp_path, monkeypatch):
     query = Study({"model": MODEL, "ages": Statistics(("age",))}) if is_study else MODEL
     plan = hs.Plan(Analysis(query=query))
-    expected = hs.simulate(plan, DATA, progress=False).results["server"]
+    uninterrupted = hs.simulate(plan, DATA, progress=False)
 
     with monkeypatch.context() as patch:
-        patch.setattr(SimulatedParty, "wire_peers", Peers(3))
+        patch.setattr("hansa.analytics.analysis._LAYOUT", -1)
+        patch.setattr("hansa.analytics.scheduling.programs._LAYOUT", -1)
         first = hs.simulate(plan, DATA, folder=tmp_path, checkpoint_every=1, trackers=[CallbackTracker(interrupt)])
     assert first.status == "interrupted"
 
-    answer = hs.simulate(plan, DATA, folder=tmp_path, resume=True).raise_if_failed().results["server"]
+    resumed = hs.simulate(plan, DATA, folder=tmp_path, resume=True).raise_if_failed()
+    assert resumed.history[-1].round > uninterrupted.history[-1].round
 
+    answer, expected = resumed.results["server"], uninterrupted.results["server"]
     if is_study:
         answer, expected = answer.tables["model"], expected.tables["model"]
     np.testing.assert_allclose(list(answer["coefficient"].values()), list(expected["coefficient"].values()))

@@ -7,13 +7,11 @@ import pandas as pd
 import pytest
 
 import hansa as hs
-from hansa.analytics import analysis
 from hansa.analytics.agreed_codes import CODING_FLAGS, CodeAgreement
 from hansa.analytics.value_filters import list_frequent_values
 from hansa.core.disclosure import OutputChecker
 from hansa.core.table.column import Column
 from hansa.core.table.table import Table
-from hansa.core.wire_features import Peers
 from hansa.presentation.accounting import CodingDoubt
 from hansa.presentation.plain_words import CHECK_CODING
 from tests.analytics.labelled_sites import STUDY, make_tables, simulate, write_sites
@@ -153,17 +151,6 @@ def test_a_small_site_is_doubted_only_if_it_has_other_values(tmp_path, variable,
     doubts = list_doubts(ask(tmp_path, ALL_CSV, text, make_small_centre([common, other])))
     assert doubts
     assert all(doubt.startswith("At 1 of 3 sites") and "marital" in doubt for doubt in doubts)
-
-
-@quietly
-def test_a_run_with_an_earlier_release_has_none_of_the_new_sums(tmp_path, monkeypatch):
-    monkeypatch.setattr(analysis, "get_peers", lambda _: Peers(6))
-    values = ("married", "single", "widowed")
-
-    text = make_plan('name = "quality", columns = ["x"]', "x = \"marital = 'widowed'\"")
-    answer = ask(tmp_path, ALL_CSV, text, make_small_centre([values, values]))
-    assert answer.accounting.coding_doubts == []
-    assert len(list_doubts(answer)) == 1
 
 
 def test_flags_of_a_matrix_equal_those_of_single_columns(monkeypatch):

@@ -63,7 +63,10 @@ def test_json_flag_prints_only_json(capfd: pytest.CaptureFixture[str]) -> None:
     listed = json.loads(ran(capfd, "list", "protocols", "--json"))
     assert {"fedavg", "fedprox", "scaffold", "fedbuff", "dpsgd"} <= {row["name"] for row in listed}
     output = json.loads(ran(capfd, "explain", str(VALID_PLAN), "--json"))
-    assert {d["message"] for d in output["disclosures"] if d["receiver"] == "server"} >= {"Contribution", "Scores"}
+    assert {d["message"] for d in output["disclosures"] if d["receiver"] == "server"} >= {
+        "Contribution",
+        "SiteEvaluation",
+    }
 
 
 @pytest.mark.slow

@@ -25,7 +25,7 @@ from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.decentralized.d_psgd import DecentralizedSGD, PeerModel
 from hansa.decentralized.mixing import mixing_matrix
-from hansa.decentralized.rounds import PeerScores, PeerState
+from hansa.decentralized.rounds import PeerState
 from hansa.decentralized.topology import (
     Complete,
     ErdosRenyi,
@@ -252,7 +252,7 @@ def replay(
         elif effect.kind == "sent" and isinstance(message, PeerModel) and message.round == current[name][0] + 1:
             np.testing.assert_allclose(message.model.array, expected(name, effect.time), rtol=0, atol=TOLERANCE)
             current[name] = (message.round, message.model.array)
-        elif effect.kind == "sent" and isinstance(message, PeerScores):
+        elif effect.kind == "sent" and isinstance(message, SiteEvaluation):
             np.testing.assert_allclose(outcome.results[name].flat, expected(name, effect.time), rtol=0, atol=TOLERANCE)
     for name, (round, _) in current.items():
         assert round == ROUNDS or name in crashed
@@ -359,7 +359,7 @@ async def hostile_peer(me: Party, original: Program) -> Any:
                 await me.send(name, PeerModel(round, Tensor(np.full(4, 1e9))))
                 await me.send(name, PeerModel(round, Tensor(np.full(3, 1e9, np.float32))))
                 await me.send(name, PeerModel(round, Tensor(np.full(3, np.nan))))
-                await me.send(name, PeerScores(round + 100, {"loss": -1.0}, 10**9))
+                await me.send(name, SiteEvaluation(round + 100, {"loss": -1.0}, 10**9))
     return None
 
 
@@ -375,7 +375,7 @@ def test_malformed_neighbour_models_are_ignored(data: SmallData) -> None:
 
 def test_discloses_only_neighbours_models(data: SmallData) -> None:
     plan = Plan(d_psgd(topology=Ring(), evaluate_every=3), LEARNER)
-    outcome = laws.discloses_only(plan, data, {"peer": {PeerModel, PeerScores}}, record=tuple(PEERS))
+    outcome = laws.discloses_only(plan, data, {"peer": {PeerModel, SiteEvaluation}}, record=tuple(PEERS))
     graph = Ring().graph(6, 1)
     for i, peer in enumerate(PEERS):
         view = outcome.view(peer).messages

@@ -28,7 +28,7 @@ from hansa.decentralized.exact_diffusion import CorrectedModel, ExactDiffusion
 from hansa.decentralized.gosgd import GoSGD, RoundsMade
 from hansa.decentralized.gradient_tracking import GradientTracking, TrackedModel, TrackingState
 from hansa.decentralized.push_sum import MassState, PushSum, RunningSum, SumTaken
-from hansa.decentralized.rounds import Gossip, PeerScores
+from hansa.decentralized.rounds import Gossip
 from hansa.decentralized.topology import (
     Complete,
     ErdosRenyi,
@@ -40,6 +40,7 @@ from hansa.decentralized.topology import (
     Topology,
 )
 from hansa.errors import ConfigError, PartyFailed
+from hansa.horizontal import SiteEvaluation
 from hansa.simulation import Run
 from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, NetworkPartition
 from hansa.testing import FakeParty, LeastSquares, laws, loopback, regression, schedules
@@ -169,7 +170,7 @@ def test_matches_paper_recursion(name: str) -> None:
 def test_discloses_only_neighbours_messages(case: Case) -> None:
     every = 0 if case is ASYNCHRONOUS else 2
     plan = Plan(case.method(rounds=4, topology=case.topologies[0], deadline=DEADLINE, evaluate_every=every), LEARNER)
-    laws.discloses_only(plan, DATA, {"peer": {PeerScores, *case.messages}}, single_updates={"peer"})
+    laws.discloses_only(plan, DATA, {"peer": {SiteEvaluation, *case.messages}}, single_updates={"peer"})
 
 
 @pytest.mark.slow(except_for=["d2"])

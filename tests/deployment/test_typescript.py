@@ -20,8 +20,9 @@ from hansa.core.protocol import Withdraw
 from hansa.crypto.transparency.update_log import hash_checkpoint
 from hansa.deployment.hub import round_records
 from hansa.deployment.wire import api
+from hansa.horizontal import SiteEvaluation
 from hansa.horizontal.engine.client import TrainTask
-from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
+from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.plan import parse
 from tests.deployment.federation import drive, federation, iris
 
@@ -61,7 +62,7 @@ def test_wire_docs_list_round_message_fields_in_order() -> None:
         table = text.partition(f"**{title}**")[2].split("\n\n")[1]
         return [line.split("`")[1] for line in table.splitlines() if line.startswith("| `")]
 
-    kinds: tuple[type[Message], ...] = (TrainTask, EvaluateTask, Contribution, Scores, Withdraw)
+    kinds: tuple[type[Message], ...] = (TrainTask, EvaluateTask, Contribution, SiteEvaluation, Withdraw)
     for kind in kinds:
         assert fields(f"`{kind.tag}`") == list(kind.__struct_fields__)
     sent = fields_of(encode(EvaluateTask(1, Params.of({"weight": np.zeros((3, 4))}))))["params"]

@@ -23,10 +23,11 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor, softmax
 from hansa.core.update import Update
 from hansa.distillation import Distillation, Distilling, FedDF, FedMD, OneShot
-from hansa.distillation.client import Examined, Lesson, OwnModel
+from hansa.distillation.client import Lesson, OwnModel
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
 from hansa.distillation.training import compute_logits, distil
 from hansa.errors import ConfigError, DataError, PlanError
+from hansa.horizontal import SiteEvaluation
 from hansa.learners import MLP, BoostedTrees, DPSGDConfig, Linear, Softmax
 from hansa.privacy.statement import statement
 from hansa.testing import FakeParty, laws
@@ -201,7 +202,7 @@ def test_logit_noise_matches_accounting() -> None:
 
 def test_fedmd_sends_no_model_and_declares_its_logits() -> None:
     plan = hs.Plan(FedMD(rounds=2, generated=7, distillation=DISTILLATION), SMALL)
-    received: dict[str, set[type[Message]]] = {"server": {Contribution, Examined}, "client": {Lesson}}
+    received: dict[str, set[type[Message]]] = {"server": {Contribution, SiteEvaluation}, "client": {Lesson}}
     laws.discloses_only(plan, DATA, received)
     with pytest.raises(AssertionError, match="holds the update of"):  # FedDF does send models, and the check detects it
         laws.discloses_only(hs.Plan(FedDF(rounds=1, generated=1), SMALL), DATA, received)

@@ -18,7 +18,6 @@ from hansa.core.disclosure import DisclosureRules, OutputChecker
 from hansa.core.examples import Examples
 from hansa.core.protocol import Withdraw
 from hansa.core.rng import Key
-from hansa.core.wire_features import Peers
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.guard.policy import RunRequest, check
 from hansa.deployment.guard.policy.table import Required
@@ -71,7 +70,7 @@ def evaluate(number, model=MODEL):
 
 def ask(number, *, tallies=False, quorum=4, parties=4):
     requested = tuple(support.name for support in CLASSES.supports(CLASSES.first())) if tallies else ()
-    state = PublicState(CLASSES.first(), requested=requested, spelling_rules=(), peers=Peers())
+    state = PublicState(CLASSES.first(), requested=requested, spelling_rules=())
     return Question(number, state.to_tensors(), seconds=10.0, quorum=quorum, parties=parties)
 
 

@@ -91,7 +91,7 @@ def test_sends_only_prototypes_and_counts() -> None:
     run = hs.simulate(plan, split(parties=3), record=("server",)).raise_if_failed()
 
     messages = [message for _, message in run.view("server").messages]
-    assert {type(message).__name__ for message in messages} == {"ContributionWithExtras", "Scores"}
+    assert {type(message).__name__ for message in messages} == {"ContributionWithExtras", "SiteEvaluation"}
     for message in messages:
         if isinstance(message, ContributionWithExtras):
             assert message.delta is not None and message.delta.shape == (0,)

@@ -24,9 +24,10 @@ from hansa.core.protocol import Progress, Withdraw
 from hansa.core.rng import Key
 from hansa.core.update import Mean
 from hansa.errors import QuorumNotReached, RunError
+from hansa.horizontal import SiteEvaluation
 from hansa.horizontal.engine.algorithm import ClientRound
 from hansa.horizontal.engine.client import TrainTask
-from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation, Scores
+from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation
 from hansa.horizontal.engine.sampling import Fixed
 from hansa.horizontal.engine.server import Synchronous
 from hansa.horizontal.fedbuff import FedBuff
@@ -280,7 +281,7 @@ def test_failing_client_withdraws_without_timeout(name: str) -> None:
 @every_protocol
 def test_discloses_only_declared_messages(name: str, data: SmallData) -> None:
     protocol = ALL[name](evaluation=WITH_EVALUATION)
-    declared: Any = {"server": {Contribution, Scores}, "client": {TrainTask, EvaluateTask}}
+    declared: Any = {"server": {Contribution, SiteEvaluation}, "client": {TrainTask, EvaluateTask}}
     names = ("server", *data.names)
     outcome = laws.discloses_only(Plan(protocol, LEARNER), data, declared, single_updates={"server"}, record=names)
     width = 2 if name == "scaffold" else 1
@@ -289,7 +290,7 @@ def test_discloses_only_declared_messages(name: str, data: SmallData) -> None:
             assert set(message.scalars) <= {"loss", "steps", "reach"}
             assert message.delta.shape == (3 * width,)
         else:
-            assert isinstance(message, Scores)
+            assert isinstance(message, SiteEvaluation)
             assert set(message.metrics) == {"loss", "error"}
     shared = set(protocol.algorithm(LEARNER).broadcast_state) if isinstance(protocol, Synchronous) else set()
     for party in data.names:
@@ -309,7 +310,7 @@ def test_messages_and_state_round_trip_through_codec(name: str, data: SmallData)
             decoded = decode(encode(message), roles["server" if party == "server" else "client"].receives)
             assert encode(decoded) == encode(message)
             kinds.add(type(message))
-    assert kinds == {TrainTask, EvaluateTask, Contribution, Scores}
+    assert kinds == {TrainTask, EvaluateTask, Contribution, SiteEvaluation}
     for party, state in outcome.states.items():
         kind = roles["server" if party == "server" else "client"].saves
         assert kind is not None

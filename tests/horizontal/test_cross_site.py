@@ -12,7 +12,8 @@ from hansa.core.learner import LocalWork
 from hansa.core.message import Message
 from hansa.core.rng import Key
 from hansa.errors import QuorumNotReached
-from hansa.horizontal.cross_site import CrossSiteEvaluation, Measure, Measured, TrainAlone, TrainedAlone
+from hansa.horizontal import SiteEvaluation
+from hansa.horizontal.cross_site import CrossSiteEvaluation, Measure, TrainAlone, TrainedAlone
 from hansa.simulation.engine.network import FaultPlan, NetworkPartition
 from hansa.testing import laws
 
@@ -54,7 +55,10 @@ def test_runs_over_network() -> None:
 
 
 def test_models_are_anonymous_and_dropouts_count_against_quorum() -> None:
-    received: dict[str, set[type[Message]]] = {"server": {TrainedAlone, Measured}, "client": {TrainAlone, Measure}}
+    received: dict[str, set[type[Message]]] = {
+        "server": {TrainedAlone, SiteEvaluation},
+        "client": {TrainAlone, Measure},
+    }
     laws.discloses_only(PLAN, DATA, received, single_updates={"server", "client"})
     faults = FaultPlan(partitions=(NetworkPartition((DATA.names[0],), 0.0, math.inf),))
     assert isinstance(hs.simulate(PLAN, DATA, faults=faults).error, QuorumNotReached)

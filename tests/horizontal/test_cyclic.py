@@ -17,10 +17,11 @@ from hansa.core.message import decode, encode
 from hansa.core.protocol import Progress
 from hansa.core.rng import Key
 from hansa.errors import ConfigError, NonFinite, QuorumNotReached
+from hansa.horizontal import SiteEvaluation
 from hansa.horizontal.cyclic import CycleState, Cyclic
 from hansa.horizontal.engine.client import TrainTask
 from hansa.horizontal.engine.early_stopping import EarlyStopping
-from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation, Scores
+from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation
 from hansa.learners.optimizers import SGD
 from hansa.simulation import Run
 from hansa.simulation.engine.network import Crash, FaultPlan, NetworkPartition
@@ -183,7 +184,7 @@ def test_failing_client_withdraws_without_timeout(data: SmallData) -> None:
 
 def test_discloses_only_declared_messages(data: SmallData) -> None:
     loud = Cyclic(**settings(evaluation=Evaluation(every=3, parties=3, parties_every=3)))
-    declared: Any = {"server": {Contribution, Scores}, "client": {TrainTask, EvaluateTask}}
+    declared: Any = {"server": {Contribution, SiteEvaluation}, "client": {TrainTask, EvaluateTask}}
     plan = Plan(loud, LeastSquares())
     outcome = laws.discloses_only(plan, data, declared, single_updates={"server"}, record=tuple(data.names))
     for index, party in enumerate(data.names):

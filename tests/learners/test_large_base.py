@@ -165,7 +165,6 @@ def test_own_loop_starts_from_a_file_without_building_the_base(base, tmp_path, m
         inputs={"model": start},
         data=SimpleNamespace(bends=()),
         max_message_bytes=0,
-        may_have_peers_before_0_5=False,
     )
     assert get_initial_model(server, learner, KEY, NEXT).equals(start.params)
 

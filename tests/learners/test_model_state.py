@@ -157,30 +157,6 @@ def test_model_of_an_earlier_release_continues_with_the_table_that_its_parties_b
     assert torch.equal(run.model().order, load_file(tmp_path / "earlier.safetensors")["order"])
 
 
-def test_run_with_an_earlier_release_sends_no_codes_and_warns_of_a_lost_change(monkeypatch):
-    monkeypatch.setattr("hansa.simulation.engine.party.SimulatedParty.may_have_peers_before_0_5", True)
-    with pytest.warns(UserWarning, match=r"changes the buffer 'layers\.0\.steps'"):
-        run = simulate(make_learner(partial(Net, "step_count", "causal_mask")))
-    assert (run.params.layout.buffers, run.params.layout.groups) == (frozenset(), {})
-
-
-def test_script_beside_an_earlier_release_still_gets_the_whole_state_dict(monkeypatch, tmp_path):
-    monkeypatch.setattr("hansa.simulation.engine.party.SimulatedParty.may_have_peers_before_0_5", True)
-    initial = Net("step_count")
-    steps = []
-
-    def script(party):
-        while client.is_running():
-            model = Net("step_count")
-            model.load_state_dict(client.receive().params, strict=True)
-            train_alone(model, [tuple(map(torch.tensor, PARTIES["a"]))])
-            steps.append(int(model.layers[0].steps))
-            client.send(model.state_dict(), examples=1)
-
-    simulate_script(script, hs.FedAvg(rounds=2, cohort=1), lambda: initial, tmp_path).raise_if_failed()
-    assert steps == [EPOCHS, 2 * EPOCHS]
-
-
 def test_run_continues_from_its_own_file(tmp_path):
     learner = make_learner(partial(Net, "step_count", "causal_mask", "index_table"))
     first = simulate(learner)

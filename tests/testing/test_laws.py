@@ -23,12 +23,15 @@ from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Update
 from hansa.errors import QuorumNotReached
-from hansa.horizontal import EvaluateTask, Scores, TrainTask
+from hansa.horizontal import EvaluateTask, SiteEvaluation, TrainTask
 from hansa.testing import Intercepted, LeastSquares, laws, regression
 
 DATA = regression((6, 9, 8, 7))
 HONEST = LeastSquares()
-DECLARED: Mapping[str, set[type[Message]]] = {"server": {Contribution, Scores}, "client": {TrainTask, EvaluateTask}}
+DECLARED: Mapping[str, set[type[Message]]] = {
+    "server": {Contribution, SiteEvaluation},
+    "client": {TrainTask, EvaluateTask},
+}
 
 
 def make_plan(learner: Any = None, **settings: Any) -> hs.Plan:

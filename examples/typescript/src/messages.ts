@@ -161,7 +161,7 @@ export const messages = {
   },
   "hansa.evaluate-task/2": { round: "int", params, shared: ["map of", "tensor"] },
   "hansa.contribution/1": { round: "int", delta: "tensor", weight: "float", scalars: ["map of", "float"] },
-  "hansa.scores/1": { round: "int", metrics: ["map of", "float"], examples: "int" },
+  "hansa.site-evaluation/1": { round: "int", metrics: ["map of", "float"], examples: "int" },
   "hansa.withdraw/1": { round: "int", reason: "text" },
 } as const satisfies Record<string, { readonly [field: string]: Type }>;
 

@@ -133,7 +133,7 @@ export class Node {
     const { round } = fields;
     if (tag === "hansa.evaluate-task/2") {
       // All rows are used for training, so there is no test set.
-      return this.toServer(run, "hansa.scores/1", { round, metrics: {}, examples: 0n });
+      return this.toServer(run, "hansa.site-evaluation/1", { round, metrics: {}, examples: 0n });
     }
     try {
       const update = train(fields.params, this.terms.table, run.plan);

@@ -7,8 +7,8 @@ import msgspec
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.tensor import Tensor
+from hansa.decentralized.buffered_scores import BufferedScores
 from hansa.decentralized.d_psgd import PeerModel
-from hansa.decentralized.rounds import PeerScores
 from hansa.migrations.frames import PEER_MODEL
 
 
@@ -30,7 +30,7 @@ class PeerStateV1(Message, frozen=True):
     params: Params
     ahead: list[AheadV1] = []
     silent: list[str] = []
-    scores: dict[str, PeerScores] = {}
+    scores: dict[str, BufferedScores] = {}
 
 
 PEER_MODEL.provide(PeerModel)

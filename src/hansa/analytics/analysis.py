@@ -39,13 +39,11 @@ from typing import Any, Final, Literal, final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from hansa._compat.queries.flags import PLAIN_SUMS_ONLY, settle_peers
 from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import ExactSum, find_clip_norm, is_noisy, require_linear
 from hansa.analytics import planned_rows
 from hansa.analytics.agreed_codes import CodeAgreement, read_as_codes
-from hansa.analytics.attrition import Attrition
 from hansa.analytics.compound.query import CompoundQuery
 from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.footprints import Footprint, derive_key
@@ -63,7 +61,6 @@ from hansa.analytics.rounds.messages import LastAnswer as LastAnswer  # noqa: PL
 from hansa.analytics.rounds.messages import Question as Question  # noqa: PLC0414
 from hansa.analytics.rounds.party import PartyRows, ReleasedVector
 from hansa.analytics.rounds.questions import PreparedQuestion, QuestionReader
-from hansa.analytics.rounds.run_checks import omits_checks, require_same_checks
 from hansa.analytics.rounds.setup import DEFAULT_MAX_ABS_SUM, QuerySetup
 from hansa.analytics.rounds.size import count_derived_terms
 from hansa.analytics.scheduling import programs
@@ -81,7 +78,6 @@ from hansa.core.disclosure.row_sets import RowSet
 from hansa.core.examples import Shard
 from hansa.core.learner import Learner
 from hansa.core.party import Party
-from hansa.core.party.interface import get_peers
 from hansa.core.patterns.progress import add_notes
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, SiteOutput, ThreatModel, ThreatStatement
@@ -102,7 +98,6 @@ from hansa.core.table import Reading
 from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import ConfigError, DataError, MessageRefused, PolicyRefused, RunError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -142,7 +137,7 @@ THREAT_MODEL: Final = ThreatModel(
         ),
     ),
 )
-_LAYOUT: Final = 2
+_LAYOUT: Final = 3
 """The current value of :attr:`Inquiry.layout`."""
 
 
@@ -255,7 +250,7 @@ class Analysis(Protocol):
 
     @property
     def is_compound(self) -> bool:
-        """Whether the query runs as several queries, which no release before 0.4.0 can."""
+        """Whether the query runs as several queries."""
         return isinstance(self._query, CompoundQuery)
 
     @property
@@ -521,11 +516,7 @@ class Analysis(Protocol):
         self, aggregation: Aggregation[Any, Any], me: Party, setup: QuerySetup, quorum: int
     ) -> tuple[Outcome, list[str]]:
         """Run a plain query, with a checkpoint after each round, and return its answer and the parties that it covers."""
-        initial_state = self._make_initial_state(setup, me)
-        checkpoint = await self._start_or_resume(aggregation, me, initial_state.to_tensors())
-        saved_state = PublicState.from_tensors(checkpoint.state)
-        if not setup.can_continue(saved_state) or omits_checks(saved_state.peers, initial_state.peers):
-            checkpoint = replace(checkpoint, state=initial_state.to_tensors(), accounting=UNSET)
+        checkpoint = await self._start_or_resume(aggregation, me, _begin_query(setup).to_tensors())
 
         while True:
             round = checkpoint.round + 1
@@ -538,8 +529,7 @@ class Analysis(Protocol):
             footprints = checkpoint.footprints
             if len(contributors) < len(checkpoint.parties):
                 note = f"the query restarts with {len(contributors)} of {len(checkpoint.parties)} sites"
-                first_state = _begin_query(setup, state.peers)
-                result = server.NextRound(first_state, note=note)
+                result = server.NextRound(_begin_query(setup), note=note)
             elif state.requested or state.is_restarted:
                 result = server.NextRound(state, checkpoint.accounting)
             else:
@@ -587,10 +577,6 @@ class Analysis(Protocol):
 
         mechanism = self.record_level_dp.leave_share(0.0) if self.tight_noise else self.record_level_dp
         return mechanism.deviation(sensitivity, rounds)
-
-    def _make_initial_state(self, setup: QuerySetup, me: Party) -> PublicState:
-        """Return the state of a new run, which asks for no sums that one of its parties could not send."""
-        return _begin_query(setup, _choose_peers(setup, me))
 
     async def _run_round(
         self, aggregation: Aggregation[Any, Any], me: Party, setup: QuerySetup, checkpoint: Inquiry, quorum: int
@@ -681,9 +667,9 @@ class Analysis(Protocol):
             await me.save(checkpoint)
             return checkpoint
 
-        # The query cannot read a state that an earlier release wrote, so it starts again.
+        # The query cannot read a state of another layout, so it starts again.
         if checkpoint.layout != _LAYOUT:
-            checkpoint = replace(checkpoint, state=initial_state, layout=_LAYOUT)
+            checkpoint = replace(checkpoint, state=initial_state, layout=_LAYOUT, accounting=UNSET)
 
         is_new_attempt = checkpoint.agreement != me.agreement
         if is_new_attempt:
@@ -714,7 +700,6 @@ class Analysis(Protocol):
                 await programs.answer_question(me, server, question, reader.setup, aggregation)
             else:
                 prepared = reader.prepare(question)
-                require_same_checks(prepared.round.state.peers, partial(_choose_peers, reader.setup, me))
                 await self._answer_question(me, server, question, prepared, aggregation)
         except DisclosureRefusal as refusal:
             # Other machines know an error by the name of its class, so this one leaves under the public name.
@@ -777,27 +762,17 @@ class Analysis(Protocol):
             )
 
 
-def _choose_peers(setup: QuerySetup, me: Party) -> Peers:
-    """Return the wire features that a plain query relies on. The server and each party work them out independently."""
-    if setup.has_noise:  # the noise would not cover any further sum
-        return PLAIN_SUMS_ONLY
-
-    has_study = bool(setup.study.criteria or setup.study.compared_labels)
-    needs_extended_sums = setup.checks_outputs or has_study or isinstance(setup.query, Attrition)
-    return settle_peers(get_peers(me), needs_extended_sums=needs_extended_sums)
-
-
-def _begin_query(setup: QuerySetup, peers: Peers) -> PublicState:
+def _begin_query(setup: QuerySetup) -> PublicState:
     """Return the first state of a plain query, which also asks how the parties hold its labelled columns."""
-    asks_for_coding = peers.support(WireFeature.AGREED_CODES) and bool(setup.codes.columns)
-    return dataclasses.replace(setup.make_first_state(peers), asks_for_coding=asks_for_coding)
+    asks_for_coding = bool(setup.codes.columns) and not setup.has_noise
+    return dataclasses.replace(setup.make_first_state(), asks_for_coding=asks_for_coding)
 
 
 def _make_sum(
     aggregation: Aggregation[Any, Any], setup: QuerySetup, question: Question, state: PublicState
 ) -> ExactSum:
     size = count_elements(setup.list_shapes(state, question.parties))
-    return make_sum(aggregation, question, size, setup.choose_range(state), peers=state.peers)
+    return make_sum(aggregation, question, size, setup.choose_range(state), has_noise=setup.has_noise)
 
 
 async def _compute_vector(

@@ -41,7 +41,7 @@ class Answer(Message, frozen=True, omit_defaults=True):
         texts: for some columns, one text per row that replaces the number in output: a date, an integer that
             float64 cannot hold, or the digits of a rounded number, such as ``~80``. An empty text keeps the number.
         accounting: the rows that were read, excluded and used, and the sites that contributed. It is unset, and so false,
-            under DP noise and in a run with a machine of 0.3.0; a remark then says so.
+            under DP noise; a remark then says so.
         kind: what the table holds, such as ``"regression"``, from which a report chooses its plots; empty if unspecified.
         tables: further tables by name, such as a covariance matrix, the answer in each group, or a study's analyses.
         fit: the parameters from which a regression predicts.

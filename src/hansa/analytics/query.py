@@ -28,7 +28,6 @@ from typing import Any, ClassVar, Final, Literal, TypeAlias
 
 import numpy as np
 
-from hansa._compat.queries.flags import read_peers as read_peers  # noqa: PLC0414 - queries import it from here
 from hansa.analytics.answer import Answer as Answer  # noqa: PLC0414 - queries import it from here
 from hansa.analytics.row_selection import RowSelection, has_suppressed_value
 from hansa.analytics.table import SITE, SITE_ALIAS, Label, Table
@@ -61,7 +60,7 @@ MIN_ROWS: Final = "@min_rows"
 MERGES_SPELLINGS: Final = "@merges_spellings"
 """An entry of the totals, present if the parties compare categories by key; see :meth:`Query.list_hashed_columns`."""
 REPEATED_PEOPLE: Final = "@repeated people"
-"""An entry of the totals if the peers count people, from the first round with :meth:`Query.select_rows`: the number
+"""An entry of the totals, from the first round with :meth:`Query.select_rows`: the number
 of people in the used rows, present if they are fewer than the rows. See :mod:`hansa.analytics.cluster_robust`."""
 PUBLIC_LABELS: Final = "@public labels"
 """An entry of the totals beside :data:`MERGES_SPELLINGS`; see :mod:`hansa.analytics.factors.level_guesses`."""

@@ -22,6 +22,7 @@ from hansa.core.file_format import HEADER_SIZE
 from hansa.core.message import Message, decode, parts
 from hansa.core.platforms import FileVersion, map_file, read_file_version, replacing
 from hansa.errors import ConfigError, MessageError
+from hansa.migrations.protocol_messages import upgrade_message
 
 FILE: Final = "states.bin"
 _ENTRY: Final = struct.Struct("<HQ")
@@ -105,7 +106,7 @@ def read(folder: Path, kinds: Iterable[type[Message]]) -> SavedStates:
             frame_end = frame_start + frame_size
 
             party = str(view[name_start:name_end], "utf-8")
-            states[party] = decode(view[frame_start:frame_end], accepted)
+            states[party] = decode(upgrade_message(view[frame_start:frame_end]), accepted)
             offset = frame_end + _padding(frame_size)
     except (struct.error, UnicodeDecodeError, MessageError) as error:
         raise ConfigError(f"{folder / FILE} is damaged: {error}") from None

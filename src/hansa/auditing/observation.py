@@ -18,6 +18,7 @@ from hansa.core.privacy.claim import DPClaim
 from hansa.core.protocol import View
 from hansa.core.tensor import Tensor
 from hansa.data import FederatedData
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 from hansa.plan import Plan
 from hansa.privacy.claims import has_central_noise
 from hansa.simulation.simulate import simulate
@@ -28,8 +29,6 @@ _MESSAGES_PER_LINK: Final = 2
 """How many messages of one type between two parties are read in full; later ones are only counted."""
 _MAX_ELEMENTS: Final = 50_000
 """The number of elements of a tensor that are read, evenly spaced."""
-_METRIC_MESSAGES: Final = ("hansa.scores", "hansa.examined", "hansa.peer-scores", "hansa.measured")
-"""The messages that carry test metrics, which every claim excludes."""
 
 
 def _is_test_metric(name: str) -> bool:
@@ -77,7 +76,7 @@ def _collect_messages(views: Mapping[str, View]) -> dict[str, Any]:
     counts: Counter[str] = Counter()
     for receiver, view in views.items():
         for sender, message in view.messages:
-            if message.tag.partition("/")[0] in _METRIC_MESSAGES:
+            if isinstance(message, SiteEvaluation):  # every claim excludes test metrics
                 continue
 
             link = f"{type(message).__name__} from {sender} to {receiver}"

@@ -19,7 +19,6 @@ from hansa.decentralized.push_sum import PushSum as PushSum
 from hansa.decentralized.push_sum import RunningSum as RunningSum
 from hansa.decentralized.push_sum import SumTaken as SumTaken
 from hansa.decentralized.rounds import Gossip as Gossip
-from hansa.decentralized.rounds import PeerScores as PeerScores
 from hansa.decentralized.rounds import PeerState as PeerState
 from hansa.decentralized.topology import Complete as Complete
 from hansa.decentralized.topology import ErdosRenyi as ErdosRenyi
@@ -56,7 +55,6 @@ __all__ = [
     "Meeting",
     "MixedRadix",
     "PeerModel",
-    "PeerScores",
     "PeerState",
     "PushSum",
     "RandomPairs",

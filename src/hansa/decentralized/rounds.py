@@ -22,7 +22,6 @@ from typing import Any, Final, Literal, TypeVar
 import msgspec
 import numpy as np
 
-from hansa._compat.wire.evaluations import read_entries, write_entries, write_stored_entries
 from hansa.aggregation.statistics.agreed_scaling import SiteMoments
 from hansa.aggregation.statistics.moments import describe_hidden
 from hansa.config import validation
@@ -37,13 +36,12 @@ from hansa.core.capabilities import (
     check_components,
     list_run_notes,
 )
-from hansa.core.disclosure import Released
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message, decode, encode
 from hansa.core.metric_names import get_split
 from hansa.core.params import Params
-from hansa.core.party import Party, broadcast, fit_key, get_peers
+from hansa.core.party import Party, broadcast, fit_key
 from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Numbered, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.rng import Key
@@ -51,7 +49,7 @@ from hansa.core.round_notes import RoundNote, make_note, make_notes
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Update
-from hansa.core.wire_features import WireFeature
+from hansa.decentralized.buffered_scores import BufferedScores
 from hansa.decentralized.latency import PeerLinks, PeerPlaces, PeerProbe, place_by_latency
 from hansa.decentralized.mixing import RoundGraph, describe_consensus_rate, get_meeting
 from hansa.decentralized.scaling import make_scaled_model
@@ -82,18 +80,6 @@ LINEAR_STEPS: Final = OptimizerConstraint(
     is_advisory=True,
 )
 """The optimizers for which the peers' gradients sum to zero whenever their steps do."""
-
-
-class PeerScores(Message, frozen=True):
-    """A peer's evaluation after a round, as the first peer stores it, and as it is sent in a run with 0.6.0 or earlier."""
-
-    tag = "hansa.peer-scores/1"
-    discloses = "one peer's metrics and counts on its own test examples, to the first peer"
-    content_kind = "test metrics"
-
-    round: int
-    metrics: Released
-    examples: int
 
 
 class Ahead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -127,7 +113,7 @@ class PeerState(Message, frozen=True):
     params: Params
     ahead: list[Ahead] = []
     silent: list[str] = []
-    scores: dict[str, PeerScores] = {}
+    scores: dict[str, BufferedScores] = {}
     agreement: bytes = b""
     places: list[int] = []
 
@@ -219,7 +205,7 @@ def make_peer_role(
     """Return a method's single role, whose peers send each other messages of ``kinds`` and their metrics."""
     probe_kinds = (PeerProbe, PeerLinks, PeerPlaces) if protocol.placement == "links" else ()
     scaling_kinds = (SiteMoments,) if protocol.scaling_request.reads_rows else ()
-    receives = sent_by("peer", kinds=(*kinds, SiteEvaluation, PeerScores, Withdraw, *probe_kinds, *scaling_kinds))
+    receives = sent_by("peer", kinds=(*kinds, SiteEvaluation, Withdraw, *probe_kinds, *scaling_kinds))
     return {
         "peer": Role(
             program,
@@ -396,7 +382,7 @@ async def receive[S: PeerState, L: Numbered](
         like: a template tensor for each message field. Messages with other shapes or dtypes are ignored.
     """
     inbox = _Inbox(protocol, me, neighbourhood, state, kind, like)
-    kinds: Any = (kind, SiteEvaluation, PeerScores, Withdraw)  # recv has overloads for up to three classes
+    kinds: Any = (kind, SiteEvaluation, Withdraw)
     deadline = me.now() + protocol.deadline
     while True:
         # Once no neighbour is missing, only drain the messages that have already arrived.
@@ -408,8 +394,8 @@ async def receive[S: PeerState, L: Numbered](
 
         if isinstance(message, Withdraw):
             inbox.add_withdrawal(sender, message)
-        elif isinstance(message, SiteEvaluation | PeerScores):
-            inbox.add_scores(sender, _to_stored(message))
+        elif isinstance(message, SiteEvaluation):
+            inbox.add_scores(sender, BufferedScores.of(message))
         elif isinstance(message, kind):
             inbox.add_model(sender, message)
 
@@ -479,7 +465,7 @@ class _Inbox[L: Numbered]:
             self._absent.add(sender)
             self._scores = waive_scores(self._protocol, self._me, self._scores, sender, self._round)
 
-    def add_scores(self, sender: str, message: PeerScores) -> None:
+    def add_scores(self, sender: str, message: BufferedScores) -> None:
         """Keep a peer's metrics for the report of their round, if this is the first peer."""
         if self._round <= message.round <= self._protocol.rounds and _is_first_peer(self._me):
             self._scores[f"{message.round}/{sender}"] = message
@@ -537,26 +523,13 @@ class _Inbox[L: Numbered]:
         return msgspec.structs.replace(state, ahead=list(self._ahead.values()), scores=scores, silent=timed_out)
 
 
-def _to_stored(message: SiteEvaluation | PeerScores) -> PeerScores:
-    """Return a peer's evaluation in the form that a :class:`PeerState` holds."""
-    if isinstance(message, PeerScores):
-        return message
-    return PeerScores(message.round, write_stored_entries(message), message.examples)
-
-
-def _to_evaluation(message: SiteEvaluation | PeerScores) -> SiteEvaluation:
-    if isinstance(message, SiteEvaluation):
-        return message
-    return read_entries(message.round, message.metrics, message.examples)
-
-
 def waive_scores(
-    protocol: Gossip, me: Party, scores: Mapping[str, PeerScores], peer: str, round: int
-) -> dict[str, PeerScores]:
+    protocol: Gossip, me: Party, scores: Mapping[str, BufferedScores], peer: str, round: int
+) -> dict[str, BufferedScores]:
     """Return the buffered metrics with an empty entry for an absent peer, so that the round's report does not wait for it."""
     is_awaited = _is_first_peer(me) and _is_evaluated(protocol, round)
     if is_awaited:
-        return {f"{round}/{peer}": PeerScores(round, NO_METRICS, 0), **scores}
+        return {f"{round}/{peer}": BufferedScores(round, NO_METRICS, 0), **scores}
     return dict(scores)
 
 
@@ -656,13 +629,6 @@ async def _score_local_model(learner: Learner, me: Party, state: PeerState) -> S
     return add_open_totals(evaluation, totals)
 
 
-async def _send_evaluation(me: Party, first_peer: str, evaluation: SiteEvaluation) -> None:
-    if get_peers(me).support(WireFeature.TYPED_EVALUATIONS):
-        await me.send(first_peer, evaluation)
-    else:
-        await me.send(first_peer, PeerScores(evaluation.round, write_entries(evaluation), evaluation.examples))
-
-
 async def _report[S: PeerState](
     protocol: Gossip, learner: Learner, me: Party, state: S, metrics: dict[str, float], notes: list[RoundNote]
 ) -> S:
@@ -680,7 +646,7 @@ async def _report[S: PeerState](
 
     if not _is_first_peer(me):
         if due:
-            await _send_evaluation(me, names[0], local_scores)
+            await me.send(names[0], local_scores)
         return state
 
     parties: dict[str, SiteEvaluation] = {}
@@ -705,11 +671,11 @@ async def _gather_scores[S: PeerState](
     """Gather the other peers' metrics for this round; return them with a state that buffers only later ones."""
     # Some metrics have arrived already, during the exchange of models or an earlier round.
     gathered = {}
-    later: dict[str, PeerScores] = {}
+    later: dict[str, BufferedScores] = {}
     for key, scores in state.scores.items():
         if scores.round == state.round:
             _, _, peer = key.partition("/")
-            gathered[peer] = _to_evaluation(scores)
+            gathered[peer] = scores.to_evaluation()
         elif scores.round > state.round:
             later[key] = scores
 
@@ -718,7 +684,7 @@ async def _gather_scores[S: PeerState](
     ahead = list(state.ahead)
     while waiting:
         try:
-            sender, message = await me.recv((SiteEvaluation, PeerScores, Withdraw), within=deadline - me.now())
+            sender, message = await me.recv((SiteEvaluation, Withdraw), within=deadline - me.now())
         except DeadlineExpired:
             break
 
@@ -728,10 +694,10 @@ async def _gather_scores[S: PeerState](
             if message.reason == RESUMED:  # The message is consumed here, but later rounds must know of it.
                 ahead.append(_mark_passed(sender, message.round))
         elif state.round < message.round <= protocol.rounds:
-            later[f"{message.round}/{sender}"] = _to_stored(message)
+            later[f"{message.round}/{sender}"] = BufferedScores.of(message)
         elif message.round == state.round and sender in waiting:
             waiting.discard(sender)
-            gathered[sender] = _to_evaluation(message)
+            gathered[sender] = message
 
     state = msgspec.structs.replace(state, scores=later, ahead=ahead)
     return state, {name: gathered[name] for name in names if name in gathered}

@@ -16,20 +16,17 @@ from typing import Any, Final
 
 import numpy as np
 
-from hansa._compat.wire.evaluations import write_entries
 from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.statistics.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.aggregation.statistics.exact_sum import is_noisy
-from hansa.core.disclosure import Released
 from hansa.core.learner import Learner, LocalWork, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message
 from hansa.core.model.scaling import fill_gaps
 from hansa.core.params import Params
-from hansa.core.party import Party, fit_key, get_initial_model, get_peers
+from hansa.core.party import Party, fit_key, get_initial_model
 from hansa.core.protocol import NOTHING, Aggregation, Numbered, RoundContext, Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
-from hansa.core.wire_features import WireFeature
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
 from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, distil
 from hansa.errors import DataError
@@ -70,17 +67,6 @@ class Lesson(Numbered, frozen=True):
     seconds: float = 0.0
     quorum: int = 1
     told: dict[str, Tensor] = {}
-
-
-class Examined(Numbered, frozen=True):
-    """A client's metrics on its local test set after the last round, in a run with a machine of 0.6.0 or earlier."""
-
-    tag = "hansa.examined/1"
-    discloses = "one party's metrics on its local test set, and its size or total weight"
-    content_kind = "test metrics"
-
-    metrics: Released
-    examples: int
 
 
 class OwnModel(Message, frozen=True):
@@ -182,7 +168,7 @@ async def _handle_task(
             examined = await _evaluate_final_model(
                 method, local_learner, me, saved, task, x, is_private=is_noisy(aggregation)
             )
-        await _send_evaluation(me, server, examined)
+        await me.send(server, examined)
         return
 
     context = make_round_context(me, learner, task, len(x))
@@ -192,13 +178,6 @@ async def _handle_task(
 
     contribution = Update(update.delta.cast(context.params.flat.dtype), update.weight, update.scalars)
     await aggregation.contribute(me, server, context, contribution, NOTHING)
-
-
-async def _send_evaluation(me: Party, server: str, evaluation: SiteEvaluation) -> None:
-    if get_peers(me).support(WireFeature.TYPED_EVALUATIONS):
-        await me.send(server, evaluation)
-    else:
-        await me.send(server, Examined(evaluation.round, write_entries(evaluation), evaluation.examples))
 
 
 async def _evaluate_final_model(

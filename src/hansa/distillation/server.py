@@ -15,7 +15,6 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace as replaced
 
-from hansa._compat.wire.evaluations import read_entries
 from hansa.aggregation.compression.soteria import Soteria
 from hansa.aggregation.robust import FedMGDA, FoolsGold
 from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement
@@ -57,7 +56,6 @@ from hansa.core.terms import Terms, share_of
 from hansa.core.update import Mean, get_mean
 from hansa.distillation.client import (
     SCALING,
-    Examined,
     Lesson,
     Method,
     OwnModel,
@@ -186,7 +184,7 @@ class Distilling(Protocol):
         roles = {
             "server": Role(
                 server,
-                sent_by("client", kinds=(*aggregation.messages, Withdraw, SiteEvaluation, Examined)),
+                sent_by("client", kinds=(*aggregation.messages, Withdraw, SiteEvaluation)),
                 starts=True,
                 saves=AverageScores,
                 saves_model=method.server_distils,
@@ -464,13 +462,10 @@ class _Server:
         parties = self.me.roster["client"]
         answers: dict[str, SiteEvaluation] = {}
 
-        def take(party: str, reply: SiteEvaluation | Examined) -> None:
-            if isinstance(reply, Examined):
-                reply = read_entries(reply.round, reply.metrics, reply.examples)
+        def take(party: str, reply: SiteEvaluation) -> None:
             answers[party] = reply
 
         await broadcast(me, parties, task)
         deadline = me.now() + task.seconds
-        kinds: tuple[type[SiteEvaluation | Examined], ...] = (SiteEvaluation, Examined)
-        await gather(me, kinds, parties, round=task.round, until=deadline, take=take, has_quorum=at_least(0))
+        await gather(me, SiteEvaluation, parties, round=task.round, until=deadline, take=take, has_quorum=at_least(0))
         return select_reports({name: answers[name] for name in parties if name in answers})

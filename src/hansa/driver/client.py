@@ -255,8 +255,8 @@ async def _sum_metrics(limits: Limits, me: Party, server: str, request: SumMetri
 
 async def _answer_question(limits: Limits, me: Party, server: str, question: Question) -> None:
     """Answer one exchange of the declared query to which its wire number belongs."""
-    key = next((key for key, numbers in limits.query_numbers.items() if question.round in numbers), None)
-    if key is None:
+    name = next((name for name, numbers in limits.query_numbers.items() if question.round in numbers), None)
+    if name is None:
         await _refuse(me, server, question.round, "the driver asks more queries than the plan declares")
 
     # The number of parties sets the scale of a summand, so with a false one the coordinator could separate this party's.
@@ -267,14 +267,7 @@ async def _answer_question(limits: Limits, me: Party, server: str, question: Que
     # A new attempt runs an interrupted query again from its start. Secure sums are exact, so they lead to the same
     # states again. Plain sums may be rounded otherwise, and each passes this party's output checker on its own.
     digest = bind_to_call(question) if is_secure else b""
-    name, _ = key
-    numbers = limits.query_numbers[key]
-
-    # A query has two ranges of numbers. Only a new attempt, which may follow an upgrade, can change to the other one.
-    last_number, agreement = _get_state(me).answered.get(f"query {name}", (question.round, me.agreement))
-    if agreement == me.agreement and last_number not in numbers:
-        await _refuse(me, server, question.round, "the driver asks more queries than the plan declares")
-
+    numbers = limits.query_numbers[name]
     if not await claim_number(me, server, f"query {name}", question.round, numbers, digest, may_restart=True):
         return
 

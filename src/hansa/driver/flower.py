@@ -20,13 +20,12 @@ from hansa.config import validation
 from hansa.core.learner import Learner
 from hansa.core.model.roles import TensorRole
 from hansa.core.params import Params
-from hansa.core.party import Party, get_peers
+from hansa.core.party import Party
 from hansa.core.privacy.threat_model import Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Role
 from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Array
 from hansa.core.terms import Terms
-from hansa.core.wire_features import WireFeature
 from hansa.driver import coordinator
 from hansa.driver.base import DriverProtocol, check_reference, make_roles
 from hansa.driver.calls import evaluation, training
@@ -331,18 +330,11 @@ def _describe_pending_sum(
         "metrics": {party: own for party, own in metrics.items() if WITHHELD not in own},
         "number": number,
         "binding": binding,
-        "may_have_older_parties": not get_peers(server.me).support(WireFeature.SUMMED_METRICS),
     }
 
 
 async def _sum_metrics(server: Coordinator, pending: Mapping[str, Any], totals: Collection[str]) -> dict[str, Any]:
     """Return the plain totals of some of the held metrics, and the weighted means of the others."""
-    if totals and not get_peers(server.me).support(WireFeature.SUMMED_METRICS):
-        raise ConfigError(
-            f"the app adds up the metrics {list(totals)}, which under secure aggregation needs Hansa 0.5.0 or later on the"
-            " hub and on every node"
-        )
-
     reported = pending["metrics"]
     names = {
         party: ["examples", *(name + TOTAL if name in totals else name for name in reported.get(party, [WITHHELD]))]

@@ -84,25 +84,27 @@ class Limits:
         return _make_range_after(self.train_metrics_numbers, 0 if self.is_private else self.evaluations)
 
     @cached_property
-    def query_numbers(self) -> dict[tuple[str, bool], range]:
-        """The wire numbers of each query's exchanges, by its name and by whether the peers support the checker's.
+    def query_numbers(self) -> dict[str, range]:
+        """The wire numbers of each query's exchanges, by its name. All parties must answer, so there are none for a dropout.
 
-        Without ``CHECKER_EXCHANGES``, the numbers leave no room for the output checker. All parties must answer, so
-        there are none for a dropout.
+        The numbers key a query's noise, which must not depend on how other queries are checked. A query with exchanges of the
+        output checker therefore gets a longer range after all others.
         """
-        numbers: dict[tuple[str, bool], range] = {}
+        numbers: dict[str, range] = {}
+        checked: dict[str, int] = {}
         previous = self.evaluation_numbers
-        for has_checker_exchanges in (False, True):
-            for name, analysis in sorted(self.analyses.items()):
-                summation = make_summation(self.aggregation, analysis.terms())
-                further = analysis.count_checker_exchanges(summation)
-                if has_checker_exchanges and not further:
-                    numbers[name, True] = numbers[name, False]
-                    continue
+        for name, analysis in sorted(self.analyses.items()):
+            summation = make_summation(self.aggregation, analysis.terms())
+            previous = _make_range_after(previous, analysis.count_exchanges(summation))
+            numbers[name] = previous
 
-                exchanges = analysis.count_exchanges(summation) + (further if has_checker_exchanges else 0)
-                previous = _make_range_after(previous, exchanges)
-                numbers[name, has_checker_exchanges] = previous
+            further = analysis.count_checker_exchanges(summation)
+            if further:
+                checked[name] = len(previous) + further
+
+        for name, exchanges in checked.items():
+            previous = _make_range_after(previous, exchanges)
+            numbers[name] = previous
         return numbers
 
     def list_turn(self, parties: Sequence[str], round: int) -> list[str]:

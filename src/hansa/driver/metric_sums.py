@@ -26,7 +26,7 @@ from hansa.driver.replies import list_failures, require_quorum
 from hansa.learners.evaluation.site_metrics import compute_means, tabulate
 
 TOTAL: Final = ":total"
-"""The suffix that asks for a metric's unweighted sum. Parties understand it since 0.5.0, and only in a Flower app's run."""
+"""The suffix that asks for a metric's unweighted sum. Parties understand it only in a Flower app's run."""
 
 _MAX_MAGNITUDE: Final = 2.0**48
 """The bound on a value times its weight. Of the sum's 96 bits, this leaves 48 for the fraction."""

@@ -9,7 +9,6 @@ from hansa.horizontal.engine.early_stopping import Best as Best
 from hansa.horizontal.engine.early_stopping import EarlyStopping as EarlyStopping
 from hansa.horizontal.engine.evaluation import EvaluateTask as EvaluateTask
 from hansa.horizontal.engine.evaluation import Evaluation as Evaluation
-from hansa.horizontal.engine.evaluation import Scores as Scores
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines as PersonalizationBaselines
 from hansa.horizontal.engine.party_state import PartyState as PartyState
 from hansa.horizontal.engine.round import RoundState as RoundState
@@ -60,3 +59,4 @@ from hansa.horizontal.personalization.ifca import IFCA as IFCA
 from hansa.horizontal.personalization.lg_fedavg import LGFedAvg as LGFedAvg
 from hansa.horizontal.personalization.perfedavg import PerFedAvg as PerFedAvg
 from hansa.horizontal.personalization.pfedme import PFedMe as PFedMe
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation as SiteEvaluation

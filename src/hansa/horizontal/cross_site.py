@@ -16,16 +16,14 @@ from typing import Any, Final, final
 
 import numpy as np
 
-from hansa._compat.wire.evaluations import read_entries, write_entries
 from hansa.aggregation.statistics.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements
-from hansa.core.disclosure import Released
 from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.party import Party, apply_inputs, broadcast, fit_key, get_peers
+from hansa.core.party import Party, apply_inputs, broadcast, fit_key
 from hansa.core.patterns.phase import Arrived, at_least, gather
 from hansa.core.patterns.progress import add_notes
 from hansa.core.privacy.threat_model import THE_SERVER, SiteOutput, ThreatModel, ThreatStatement
@@ -43,7 +41,6 @@ from hansa.core.protocol import (
 from hansa.core.round_notes import make_notes
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
-from hansa.core.wire_features import WireFeature
 from hansa.errors import QuorumNotReached, RunError
 from hansa.horizontal.engine.local_training import STATISTICS_STEPS
 from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE
@@ -100,16 +97,6 @@ class Measure(Numbered, frozen=True):
     )
 
     params: Params
-
-
-class Measured(Numbered, frozen=True):
-    """A model's metrics on one client's test set, in a run with a machine of 0.6.0 or earlier."""
-
-    tag = "hansa.measured/1"
-    discloses = "one party's metrics on its own test rows, for a model"
-    content_kind = "test metrics"
-
-    metrics: Released
 
 
 class CrossSiteTable(Message, frozen=True):
@@ -210,7 +197,7 @@ class CrossSiteEvaluation(Protocol):
             await _run_client(agreement, me, sends_count=not self.local_models)
 
         requests = (TrainAlone, Measure) if self.local_models else (Measure,)
-        answers: tuple[type[Message], ...] = (SiteEvaluation, Measured, Withdraw)
+        answers: tuple[type[Message], ...] = (SiteEvaluation, Withdraw)
         if self.local_models:
             answers = (TrainedAlone, *answers)
 
@@ -317,14 +304,13 @@ async def _evaluate_at_sites(
     clients = me.roster["client"]
     evaluations: dict[str, SiteEvaluation] = {}
 
-    def accept(party: str, answer: SiteEvaluation | Measured) -> None:
-        evaluations[party] = read_entries(round, answer.metrics) if isinstance(answer, Measured) else answer
+    def accept(party: str, answer: SiteEvaluation) -> None:
+        evaluations[party] = answer
 
     has_quorum = at_least(share_of(len(clients), protocol.quorum))
     await broadcast(me, clients, Measure(round, model))
     deadline = me.now() + protocol.deadline
-    kinds: tuple[type[SiteEvaluation | Measured], ...] = (SiteEvaluation, Measured)
-    arrived = await gather(me, kinds, clients, round=round, until=deadline, take=accept, has_quorum=has_quorum)
+    arrived = await gather(me, SiteEvaluation, clients, round=round, until=deadline, take=accept, has_quorum=has_quorum)
     _check_quorum(protocol, me, len(clients), arrived, "evaluated a model")
     return evaluations
 
@@ -392,10 +378,7 @@ async def _evaluate(learner: Learner, me: Party, task: Measure, *, sends_count: 
     evaluation = add_site_facts(make_evaluation(task.round, released, count if sends_count else 0), me.data)
     if sends_count:
         evaluation = add_open_totals(evaluation, await measure_totals(me, learner, model, metrics))
-
-    if get_peers(me).support(WireFeature.TYPED_EVALUATIONS):
-        return evaluation
-    return Measured(task.round, write_entries(evaluation, with_count=sends_count))
+    return evaluation
 
 
 async def _add_local_statistics(learner: Learner, me: Party, task: Measure) -> Params:

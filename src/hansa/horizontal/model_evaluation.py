@@ -24,19 +24,17 @@ from typing import Any, Final, Literal, TypeAlias, final
 import numpy as np
 from msgspec import structs
 
-from hansa._compat.wire.evaluations import read_entries, write_entries
 from hansa.config import schema, validation
 from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
 from hansa.core.assessment import DIFFERENCE_METRICS, Assessment
 from hansa.core.capabilities import Requirements
-from hansa.core.disclosure import Released
 from hansa.core.examples import RowProblems, Shard
 from hansa.core.initial_model import OTHER_MODEL, digest_weights
 from hansa.core.learner import Learner, SupportsOutputScale
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.party import HasParams, Party, broadcast, get_initial_model, get_peers
+from hansa.core.party import HasParams, Party, broadcast, get_initial_model
 from hansa.core.patterns.phase import at_least, gather
 from hansa.core.patterns.progress import attach_assessments
 from hansa.core.pipeline import stages
@@ -56,10 +54,8 @@ from hansa.core.protocol import (
 from hansa.core.protocol.facts import BatchFacts, ScoredModel
 from hansa.core.site import list_programs, uses_site
 from hansa.core.terms import Terms, share_of
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, PlanError, QuorumNotReached, RunError, join_names
 from hansa.horizontal import own_metrics, subgroup_evaluation
-from hansa.horizontal.engine.packed_totals import Packing
 from hansa.horizontal.engine.scoring import EvaluateTask
 from hansa.horizontal.engine.secure_scores import send_banded_totals, sum_banded_totals
 from hansa.horizontal.subgroup_evaluation import OpenSubgroups, SubgroupValues, SumSubgroups
@@ -151,7 +147,7 @@ class ScoreModels(Numbered, frozen=True):
 
 
 class ModelEvaluated(Numbered, frozen=True):
-    """A site's answer to :class:`ScoreModel`; from protocol 6 on.
+    """A site's answer to :class:`ScoreModel`.
 
     Args:
         evaluation: its offer for the secure sum or, in a plan without one, its totals too.
@@ -169,38 +165,6 @@ class ModelEvaluated(Numbered, frozen=True):
     evaluation: SiteEvaluation
     is_unchanged: bool
     problems: RowProblems | None = None
-
-
-class ModelScored(Numbered, frozen=True):
-    """What 0.6.0 sends in place of a :class:`ModelEvaluated` before a secure sum."""
-
-    tag = "hansa.model-scored/1"
-    discloses = "whether one party's data has changed since the training, and whether it has fewer than min_rows people"
-
-    report: Released
-    is_unchanged: bool
-
-
-class OpenScores(ModelScored, frozen=True):
-    """The same with the site's totals, in a plan without a secure sum."""
-
-    tag = "hansa.open-scores/1"
-    discloses = (
-        "one party's counts of scores by class in groups of min_rows, or its sums of errors; its numbers of rows that do not"
-        " fit the model; and whether its data has changed since the training"
-    )
-
-    problems: RowProblems
-
-
-class AddTotals(Numbered, frozen=True):
-    """The request of 0.6.0 and 0.7.0 for totals without bands. No role accepts it, but stored runs hold it."""
-
-    tag = "hansa.add-totals/1"
-    discloses = "the number of parties in the sum"
-
-    packing: Packing
-    parties: int
 
 
 @final
@@ -343,7 +307,7 @@ class ModelEvaluation(Protocol):
 
         invitation = ScoreModels if self.other_name else ScoreModel
         requests: tuple[type[Message], ...] = (invitation,)
-        answers: tuple[type[Message], ...] = (ModelEvaluated, OpenScores, Withdraw)
+        answers: tuple[type[Message], ...] = (ModelEvaluated, Withdraw)
         if aggregation.is_secure:
             requests = (invitation, EvaluateTask, *aggregation.answers)
             answers = (ModelEvaluated, Withdraw, *aggregation.messages)
@@ -413,7 +377,7 @@ async def _answer(
 
     if not aggregation.is_secure:
         evaluation = _make_open_evaluation(site, is_only_site=bool(protocol.site))
-        await _send_answer(me, server, ModelEvaluated(1, evaluation, is_unchanged, problems))
+        await me.send(server, ModelEvaluated(1, evaluation, is_unchanged, problems))
         return
 
     site = replace(site, min_people=MIN_PEOPLE)
@@ -455,29 +419,12 @@ async def _score(protocol: ModelEvaluation, learner: Learner, me: Party, task: S
         other = (protocol.other_learner or learner, task.other)
 
     is_held_out = protocol.holds_out(me.name)
-    within_sites = get_peers(me).support(WireFeature.WITHIN_SITES)
-    return await me.compute(sum_site_scores, (learner, task.params), other, me.data, is_held_out, within_sites)
+    return await me.compute(sum_site_scores, (learner, task.params), other, me.data, is_held_out)
 
 
 def _require_digest(params: Params, digest: str) -> None:
     if digest not in ("", digest_weights(params)):
         raise ConfigError("the server sent another model than the one whose digest the plan has; submit it again")
-
-
-async def _send_answer(me: Party, server: str, answer: ModelEvaluated) -> None:
-    """Send a site's open totals in the form that the run's machines can read."""
-    if get_peers(me).support(WireFeature.TYPED_EVALUATIONS):
-        await me.send(server, answer)
-    else:
-        assert answer.problems is not None
-        await me.send(server, OpenScores(1, write_entries(answer.evaluation), answer.is_unchanged, answer.problems))
-
-
-def _read_answer(message: ModelEvaluated | OpenScores) -> ModelEvaluated:
-    if isinstance(message, ModelEvaluated):
-        return message
-
-    return ModelEvaluated(1, read_entries(1, message.report), message.is_unchanged, message.problems)
 
 
 def _release_problems(shard: Shard, *, is_summed: bool) -> RowProblems:
@@ -493,7 +440,7 @@ async def _serve(protocol: ModelEvaluation, learner: Learner, aggregation: Aggre
     """Run the server's program."""
     sites = protocol.terms().named or me.roster["client"]
     await broadcast(me, sites, _make_task(protocol, learner, me))
-    answers = await _collect_answers(protocol, me, sites, is_summed=aggregation.is_secure)
+    answers = await _collect_answers(protocol, me, sites)
 
     pooled, problems = await _pool(protocol, aggregation, me, answers)
     assessment = _describe_rows(protocol, pooled.assessment, {site: answers[site] for site in pooled.offers})
@@ -533,21 +480,16 @@ def _make_task(protocol: ModelEvaluation, learner: Learner, me: Party) -> ScoreM
     return ScoreModels(1, params, other.params)
 
 
-async def _collect_answers(
-    protocol: ModelEvaluation, me: Party, sites: Sequence[str], *, is_summed: bool
-) -> dict[str, ModelEvaluated]:
+async def _collect_answers(protocol: ModelEvaluation, me: Party, sites: Sequence[str]) -> dict[str, ModelEvaluated]:
     """Return the answers of a quorum of the sites, in their order."""
     answers: dict[str, ModelEvaluated] = {}
 
-    def take(site: str, message: ModelEvaluated | OpenScores) -> None:
-        answers[site] = _read_answer(message)
+    def take(site: str, message: ModelEvaluated) -> None:
+        answers[site] = message
 
     quorum = share_of(len(sites), protocol.quorum)
     deadline = me.now() + protocol.deadline
-    kinds: tuple[type[ModelEvaluated | OpenScores], ...] = (
-        (ModelEvaluated,) if is_summed else (ModelEvaluated, OpenScores)
-    )
-    await gather(me, kinds, sites, round=1, until=deadline, take=take, has_quorum=at_least(quorum))
+    await gather(me, ModelEvaluated, sites, round=1, until=deadline, take=take, has_quorum=at_least(quorum))
 
     if len(answers) < quorum:
         problem = f"{len(answers)} of {len(sites)} sites scored the model, and {quorum} are required"

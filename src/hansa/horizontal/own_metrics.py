@@ -19,10 +19,10 @@ from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role, Withdraw,
 from hansa.core.round_notes import make_notes
 from hansa.core.terms import Terms, share_of
 from hansa.errors import RunError
-from hansa.horizontal.engine.scoring import EVALUATIONS, EvaluateTask
+from hansa.horizontal.engine.scoring import EvaluateTask
 from hansa.horizontal.engine.secure_scores import decline_sum, is_sum_request, require_offer, send_scores
 from hansa.learners.evaluation.metric_checks import check_metrics
-from hansa.learners.evaluation.site_evaluation import make_empty_evaluation, make_evaluation
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation, make_empty_evaluation, make_evaluation
 from hansa.learners.evaluation.site_metrics import add_site_facts
 from hansa.learners.metrics import own_metrics, split_count
 
@@ -47,7 +47,7 @@ def make_roles(
 
     sum_messages = aggregation.messages if aggregation.is_secure else ()
     return {
-        "server": Role(server, sent_by("client", kinds=(*EVALUATIONS, Withdraw, *sum_messages)), starts=True),
+        "server": Role(server, sent_by("client", kinds=(SiteEvaluation, Withdraw, *sum_messages)), starts=True),
         "client": Role(
             client,
             sent_by("server", kinds=(EvaluateTask, *aggregation.answers)),

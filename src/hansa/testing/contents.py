@@ -26,8 +26,8 @@ def arrays(value: object) -> list[Array]:
 def results(value: object) -> Array:
     """Return all floats and array elements in a result as one float64 vector, in serialization order.
 
-    >>> from hansa.horizontal import Scores
-    >>> results(Scores(3, {"loss": 0.25, "accuracy": 1.0}, 7)).tolist()
+    >>> from hansa.horizontal import SiteEvaluation
+    >>> results(SiteEvaluation(3, {"loss": 0.25, "accuracy": 1.0}, 7)).tolist()
     [1.0, 0.25]
     """
     parts = [np.ravel(leaf) for leaf in _leaves(value) if isinstance(leaf, np.ndarray | float)]
@@ -39,8 +39,8 @@ def numbers(value: object) -> set[float]:
 
     Integers are ignored because counts and labels appear in every message.
 
-    >>> from hansa.horizontal import Scores
-    >>> sorted(numbers(Scores(3, {"loss": 0.25, "accuracy": 1.0}, 7)))
+    >>> from hansa.horizontal import SiteEvaluation
+    >>> sorted(numbers(SiteEvaluation(3, {"loss": 0.25, "accuracy": 1.0}, 7)))
     [0.25]
     """
     floats: set[float] = set()

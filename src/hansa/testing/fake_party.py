@@ -32,7 +32,7 @@ class FakeParty(Party):
     Messages are delivered instantly and in order. The clock advances only when the program sleeps or a receive times
     out. The party has the same keys as a simulated party of the same name.
 
-    >>> from hansa.horizontal import EvaluateTask, FedAvg, Scores
+    >>> from hansa.horizontal import EvaluateTask, FedAvg
     >>> from hansa.aggregation import mean
     >>> from hansa.testing import LeastSquares, regression
     >>> data, learner = regression((8,)), LeastSquares()
@@ -41,7 +41,7 @@ class FakeParty(Party):
     >>> me = FakeParty("client-0", received=[("server", EvaluateTask(1, params))], data=data.shard(0))
     >>> me.run(client.program)
     >>> [(to, type(message).__name__, message.examples) for to, message in me.sent]
-    [('server', 'Scores', 2)]
+    [('server', 'SiteEvaluation', 2)]
 
     Args:
         name: the party's name.

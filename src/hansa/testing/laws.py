@@ -30,7 +30,6 @@ from typing import Any, Final, TypeAlias, final
 
 import numpy as np
 
-from hansa._compat.wire.message_names import name_as_declared
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
 from hansa.artifacts.round_timing import RoundTiming
 from hansa.core.message import Message
@@ -213,10 +212,10 @@ def discloses_only(
 
     >>> import hansa as hs
     >>> from hansa.aggregation import Contribution
-    >>> from hansa.horizontal import EvaluateTask, Scores, TrainTask
+    >>> from hansa.horizontal import EvaluateTask, SiteEvaluation, TrainTask
     >>> from hansa.testing import LeastSquares, laws, regression
     >>> plan, data = hs.Plan(hs.FedAvg(rounds=2, cohort=4), LeastSquares()), regression((6, 9, 8, 7))
-    >>> declared = {"server": {Contribution, Scores}, "client": {TrainTask, EvaluateTask}}
+    >>> declared = {"server": {Contribution, SiteEvaluation}, "client": {TrainTask, EvaluateTask}}
     >>> run = laws.discloses_only(plan, data, declared, single_updates={"server"})
     >>> run = laws.discloses_only(plan, data, declared)
     Traceback (most recent call last):
@@ -263,8 +262,6 @@ def _assert_declared_types(
             declared = observed & reports
         else:
             declared = {kind.__name__ for kind in received.get(role, ())}
-
-        observed = {name_as_declared(name, declared) for name in observed}
 
         # A secure sum chooses its variant from the roster, so declaring SecAgg's key exchange covers a session too.
         if declared & {"Keys", "KeyRoster"}:

@@ -152,7 +152,7 @@ def test_model_equals_that_of_the_five_phases(monkeypatch):
     run = simulate().raise_if_failed()
     assert [run.traffic[kind.__name__].messages for kind in (SessionKey, Masked)] == [3, 12]
 
-    monkeypatch.setattr(SimulatedParty, "may_have_peers_before_0_5", True)
+    monkeypatch.setattr(SimulatedParty, "keeps_session_keys", False)
     former = simulate().raise_if_failed()
     assert former.traffic["Opened"].messages == 12 and "SessionKey" not in former.traffic
     assert run.params.equals(former.params)

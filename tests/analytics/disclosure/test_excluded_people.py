@@ -7,7 +7,6 @@ import pytest
 
 from hansa import analytics as an
 from hansa.analytics.rounds import server
-from hansa.core.wire_features import Peers, WireFeature
 from tests.analytics.disclosure.extreme_patients import (
     INDEX,
     MODELS,
@@ -174,14 +173,6 @@ def test_nobody_is_left_out_for_their_outcome():
 def test_site_that_judges_its_own_rows_is_not_dropped():
     refused = run(MODELS["linear"]("troponin"), policy=change_rules(POLICY, scope="site"))
     assert "the model would lack that site" in refused.cause
-
-
-def test_model_is_refused_if_a_machine_cannot_leave_people_out(monkeypatch):
-    support = Peers.support
-    monkeypatch.setattr(
-        Peers, "support", lambda peers, feature: feature is not WireFeature.EXCLUDED_PEOPLE and support(peers, feature)
-    )
-    assert "once all machines have release 0.6" in run(MODELS["linear"]("age + troponin")).cause
 
 
 def test_the_forest_plot_says_whom_the_model_leaves_out():

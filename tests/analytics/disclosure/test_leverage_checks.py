@@ -7,7 +7,6 @@ import pytest
 
 import hansa as hs
 from hansa import analytics as an
-from hansa.simulation.engine.party import SimulatedParty
 from tests.analytics.disclosure.checked_queries import ask, run
 from tests.generated.disclosure.hospitals import POLICY
 from tests.generated.disclosure.patients import PATIENTS
@@ -95,11 +94,6 @@ def test_open_sums_are_withheld_and_trusted_ones_are_not():
     query = an.Regression(formula="cd4 ~ planned + given")
     assert "secure_sum" in run(query, is_secure=False).cause
     assert "given" in ask(query, policy=replace(POLICY, profile="trusted")).rows
-
-
-def test_answer_says_that_older_machines_prevent_the_check(monkeypatch):
-    monkeypatch.setattr(SimulatedParty, "may_have_peers_before_0_5", True)
-    assert "Leverage is not checked" in " ".join(ask(an.Regression(formula="cd4 ~ planned")).sentences)
 
 
 @pytest.mark.slow

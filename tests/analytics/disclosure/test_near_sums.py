@@ -10,7 +10,6 @@ import hansa as hs
 from hansa.analytics import Contingency, Cox, Regression, Statistics, Study, TableOne
 from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.table import Table
-from hansa.core.party import Party
 from hansa.driver import api
 from hansa.driver.runners import ThreadRunner
 from hansa.presentation.answer_view import make_view
@@ -168,10 +167,8 @@ def test_groups_show_their_sizes_and_a_small_one_costs_only_itself():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cause", ["older peers", "site scope"])
-def test_without_checksums_the_numbers_of_rows_are_compared(cause, monkeypatch):
-    policy = change_rules(POLICY, scope="site") if cause == "site scope" else POLICY
-    monkeypatch.setattr(Party, "may_have_peers_before_0_5", cause == "older peers")
+def test_without_checksums_the_numbers_of_rows_are_compared():
+    policy = change_rules(POLICY, scope="site")
     study = ask(Study({"mean": MEAN, "model": MODEL, "groups": replace(MEAN, by="sex")}), policy=policy)
 
     assert list_rounded(study) == ["model"]

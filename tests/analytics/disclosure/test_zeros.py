@@ -20,7 +20,6 @@ from hansa.analytics import (
     TableOne,
 )
 from hansa.core.disclosure import Cells, Criteria
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import HansaError
 from tests.generated.disclosure.hospitals import POLICY, SITES, simulate_at_nodes
 
@@ -29,7 +28,6 @@ TRUSTED = replace(CHECKED, profile="trusted")
 HIDING = replace(CHECKED, disclosure=replace(CHECKED.disclosure, hide_empty_cells=True))
 WITH_IMPLIED_COUNTS = replace(CHECKED, disclosure=replace(CHECKED.disclosure, check_implied_counts=True))
 OLDER_OPT_OUT = replace(WITH_IMPLIED_COUNTS, edition="0.5")
-CURRENT_PEERS = Peers(WireFeature.IMPLIED_COUNTS_FLAG.protocol)
 
 CURVES = Survival(time="days", event="flag", by="arm", grid=(0, 100, 200), horizon=200)
 
@@ -119,18 +117,17 @@ def test_only_a_table_that_is_shown_whole_differs_from_hiding_all_zeros():
 
 
 @pytest.mark.parametrize(
-    ("policies", "peers", "hides_outer", "hides_inner"),
+    ("policies", "hides_outer", "hides_inner"),
     [
-        ([CHECKED], CURRENT_PEERS, True, False),
-        ([WITH_IMPLIED_COUNTS], CURRENT_PEERS, True, False),
-        ([CHECKED, TRUSTED, OLDER_OPT_OUT], CURRENT_PEERS, True, False),
-        ([CHECKED, HIDING], CURRENT_PEERS, True, True),
-        ([TRUSTED, OLDER_OPT_OUT], CURRENT_PEERS, False, False),
-        ([CHECKED], Peers(WireFeature.ROLL_CALL.protocol), True, True),
+        ([CHECKED], True, False),
+        ([WITH_IMPLIED_COUNTS], True, False),
+        ([CHECKED, TRUSTED, OLDER_OPT_OUT], True, False),
+        ([CHECKED, HIDING], True, True),
+        ([TRUSTED, OLDER_OPT_OUT], False, False),
     ],
 )
-def test_strictest_site_decides(policies, peers, hides_outer, hides_inner):
-    flags = sum(policy.output_checker.criteria.to_flags(peers=peers) for policy in policies)
+def test_strictest_site_decides(policies, hides_outer, hides_inner):
+    flags = sum(policy.output_checker.criteria.to_flags() for policy in policies)
     pooled = Criteria(min_rows=5).with_flags(flags)
 
     assert pooled.hides_zeros(are_inner=False) == hides_outer

@@ -36,13 +36,13 @@ def test_sites_that_keep_nothing_give_the_same_answer(monkeypatch):
     assert msgspec.json.encode(ask_nodes(study)) == msgspec.json.encode(expected)
 
 
-def test_older_peers_keep_their_encoding(monkeypatch):
+def test_sum_of_words_equals_that_of_limbs(monkeypatch):
     study = Study({"model": MODEL})
     with mock.patch.object(word_sum, "encode", wraps=word_sum.encode) as encode:
         expected = ask_nodes(study).tables["model"]["coefficient"]
         assert encode.called
 
         encode.reset_mock()
-        monkeypatch.setattr(SimulatedParty, "may_have_peers_before_0_5", True)
+        monkeypatch.setattr("hansa.analytics.scheduling.programs.MAX_PARTIES", 0)
         assert ask_nodes(study).tables["model"]["coefficient"] == pytest.approx(expected, rel=1e-12)
         assert not encode.called

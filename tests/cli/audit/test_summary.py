@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from hansa.aggregation.secure.messages import Masked
 from hansa.cli.audit.activity import _format_run
 from hansa.deployment.audit_log.activity import RunLabel
-from hansa.horizontal import Scores
+from hansa.horizontal import SiteEvaluation
 
 
 def summarize(*kinds):
@@ -17,6 +17,6 @@ def summarize(*kinds):
 
 
 def test_scores_are_qualified_only_beside_a_secure_sum():
-    assert "per_site_output" in summarize(Scores, Masked)
-    assert "per_site_output" not in summarize(Scores)
+    assert "per_site_output" in summarize(SiteEvaluation, Masked)
+    assert "per_site_output" not in summarize(SiteEvaluation)
     assert "per_site_output" not in summarize(Masked)

@@ -8,7 +8,6 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from hansa._compat.wire.evaluations import read_scores
 from hansa.aggregation import Contribution
 from hansa.core.message import decode
 from hansa.core.protocol import Withdraw
@@ -17,7 +16,6 @@ from hansa.deployment.worker.data import binding, loading
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.deployment.worker.review import measuring
 from hansa.errors import DataError, RunError
-from hansa.horizontal.engine.evaluation import Scores
 from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 from tests.deployment.federation import ANYTHING, DATA, drive, federation
 
@@ -47,7 +45,7 @@ async def observed_node(folder, monkeypatch, policy=ANYTHING):
         send_control(self, message)
 
     def record(self, spec, sender, receiver, body):
-        message = decode(body.inline, (Contribution, SiteEvaluation, Scores, Withdraw))
+        message = decode(body.inline, (Contribution, SiteEvaluation, Withdraw))
         is_update = isinstance(message, Contribution)
         sent.append((message.delta.shape, message.weight, dict(message.scalars)) if is_update else message)
         send(self, spec, sender, receiver, body)
@@ -92,9 +90,9 @@ def test_hub_receives_the_same_for_neighbouring_files(tmp_path, monkeypatch, pla
     expected, *others = drive(scenario())
     assert expected[0] == "completed", expected
     assert all(
-        read_scores(message) == SiteEvaluation(1, {}, 0, min_rows=ANYTHING.min_rows)
+        message == SiteEvaluation(1, {}, 0, min_rows=ANYTHING.min_rows)
         for message in expected[2]
-        if isinstance(message, Scores)
+        if isinstance(message, SiteEvaluation)
     )
     for other in others:
         assert other == expected
@@ -105,7 +103,7 @@ def test_requested_client_metrics_are_reported(tmp_path, monkeypatch):
         async with observed_node(tmp_path, monkeypatch) as observe:
             return await observe(FEDAVG.replace(" }", ", evaluation.parties_every = 1 }") + DP_SGD, ROWS * 3)
 
-    assert any(isinstance(message, Scores) and message.examples for message in drive(scenario())[2])
+    assert any(isinstance(message, SiteEvaluation) and message.examples for message in drive(scenario())[2])
 
 
 def test_dp_withholds_error_texts_that_other_runs_report(tmp_path, monkeypatch):

@@ -11,7 +11,6 @@ import pytest
 import hansa as hs
 from hansa.aggregation.secure.messages import Masked, SessionKey
 from hansa.deployment.wire.worker_messages import Began, Sent, Staged
-from hansa.deployment.worker.party import DeployedParty
 from hansa.horizontal.gbdt.tasks import LeafTask
 from tests.deployment.worker.cases import deploy, plan
 
@@ -19,11 +18,6 @@ pytestmark = pytest.mark.slow
 
 PROTOCOL = hs.FedAvg(rounds=3, cohort=3, evaluation=hs.Evaluation(every=0, parties=0))
 PLAN = replace(plan(PROTOCOL), aggregation=hs.clip(5.0) | hs.secure_sum())
-
-
-@pytest.fixture(autouse=True)
-def current_peers(monkeypatch):
-    monkeypatch.setattr(DeployedParty, "may_have_peers_before_0_5", False)
 
 
 def list_sent_tags(reports):

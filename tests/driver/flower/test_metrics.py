@@ -43,7 +43,7 @@ def find_totals(aggregate, *, last_names=NAMES, has_strategy=True):
             raise Requested(arguments["totals"])
         if method == "log":
             return notes.append(arguments["note"])
-        pending = {"metrics": {"a": NAMES, "b": NAMES, "c": last_names}, "may_have_older_parties": False}
+        pending = {"metrics": {"a": NAMES, "b": NAMES, "c": last_names}}
         return {"invited": ["a", "b", "c"], "pending": pending}
 
     notes = []

@@ -19,7 +19,6 @@ from hansa.core.disclosure import DisclosureRules, OutputChecker
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.message import decode, encode
 from hansa.errors import RunError
-from hansa.horizontal import Scores
 from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 from hansa.simulation.engine.message_log import MessageLog
 from hansa.simulation.parties import Federation
@@ -139,7 +138,7 @@ def test_one_module_builds_and_sends_the_sums_of_queries():
 
 
 def test_scores_still_take_and_give_a_plain_dict():
-    received = decode(encode(Scores(1, {"loss": 0.5}, 7)), Scores)
+    received = decode(encode(SiteEvaluation(1, {"loss": 0.5}, 7)), SiteEvaluation)
 
     assert type(received.metrics) is dict
     assert received.metrics == {"loss": 0.5}

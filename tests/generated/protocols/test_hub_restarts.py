@@ -18,9 +18,7 @@ import pytest
 import hansa as hs
 from hansa.core.patterns.progress import decode_progress
 from hansa.core.protocol import OBSERVER
-from hansa.core.wire_features import UNKNOWN_PEERS
 from hansa.deployment.guard.policy.defaults import SAFE_POLICY
-from hansa.deployment.hub.run_supervision import Running
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire import api
@@ -227,18 +225,4 @@ def test_every_node_refuses_to_send_its_metrics_outside_the_sum(name, tmp_path, 
     trace = run_protected(tmp_path, name)
 
     assert any("party_loss" in report.metrics for report in trace.reports.values())
-    assert list_refusing_nodes(trace) == list(NODES)
-
-
-@pytest.mark.essential
-def test_every_node_refuses_a_query_without_its_checks(tmp_path, monkeypatch):
-    build_spec = Running._build_spec
-
-    def take_nodes_for_old(*arguments):
-        return dataclasses.replace(build_spec(*arguments), peers=UNKNOWN_PEERS)
-
-    monkeypatch.setattr(Running, "_build_spec", take_nodes_for_old)
-    trace = run_protected(tmp_path, "analysis_checked")
-
-    assert trace.view.status == "failed"
     assert list_refusing_nodes(trace) == list(NODES)

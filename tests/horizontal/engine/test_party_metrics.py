@@ -11,9 +11,8 @@ from msgspec import structs
 
 import hansa as hs
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
-from hansa.core.party import Party
 from hansa.decentralized import DecentralizedSGD
-from hansa.horizontal import Hierarchical, Scores
+from hansa.horizontal import Hierarchical, SiteEvaluation
 from hansa.learners import BoostedTrees, Linear, Softmax
 from hansa.simulation.engine.message_log import MessageLog
 from hansa.simulation.parties import Federation
@@ -56,7 +55,7 @@ def simulate(monkeypatch):
     note = MessageLog.note
 
     def record(log, time, sender, to, message, nbytes):
-        if isinstance(message, Scores) and message.metrics.get("loss"):
+        if isinstance(message, SiteEvaluation) and message.metrics.get("loss"):
             seen.append(sender)
         note(log, time, sender, to, message, nbytes)
 
@@ -112,14 +111,6 @@ def test_one_refusal_hides_all_sites(simulate, monkeypatch):
 def test_metric_of_the_only_large_site_is_withheld(name, simulate):
     run, _ = simulate(PLANS[name](), make_data((200, 10, 10)))
     assert "party_loss" not in run.metrics
-
-
-def test_older_peers_fall_back_to_open_scores(simulate, monkeypatch):
-    monkeypatch.setattr(Party, "may_have_peers_before_0_5", True)
-    run, seen = simulate(PLANS["secure"](), make_data())
-
-    assert seen and not run.history[-1].parties
-    assert "the server saw each site's metrics" in run.history[-1].note
 
 
 def test_early_stopping_on_the_spread_follows_the_pooled_value(simulate):

@@ -16,7 +16,7 @@ from hansa.core.privacy.events import GaussianEvent, SelfComposed
 from hansa.core.protocol import Withdraw
 from hansa.core.rng import Key
 from hansa.errors import ConfigError, PlanError, QuorumNotReached
-from hansa.horizontal import EvaluateTask, Hierarchical, Scores, TrainTask
+from hansa.horizontal import EvaluateTask, Hierarchical, SiteEvaluation, TrainTask
 from hansa.horizontal.hierarchical.latency import assign_edges
 from hansa.monitoring.progress import Lines
 from hansa.simulation import Run
@@ -184,7 +184,7 @@ def test_secure_aggregation_hides_updates_within_a_region() -> None:
     secure = plan(hs.clip(100.0) | hs.secure_sum(), edges=2, cohort=3, edge_rounds=2)
     at_edge = {*secure.aggregation.messages, TrainTask} - {Withdraw}
     received: dict[str, Any] = {
-        "server": {Contribution, Scores}, "edge-1": at_edge, "edge-2": at_edge,
+        "server": {Contribution, SiteEvaluation}, "edge-1": at_edge, "edge-2": at_edge,
         "client": {TrainTask, EvaluateTask, *secure.aggregation.answers},
     }  # fmt: skip
     run = hs.simulate(secure, DATA, record=("edge-1", "server")).raise_if_failed()
@@ -194,7 +194,7 @@ def test_secure_aggregation_hides_updates_within_a_region() -> None:
     np.testing.assert_allclose(run.results["server"].flat, plaintext_run.results["server"].flat, atol=1e-3)
     with pytest.raises(AssertionError, match="holds the update of client-"):
         laws.discloses_only(plan(edges=2, cohort=3), DATA, {
-            "server": {Contribution, Scores}, "edge-1": {Contribution, TrainTask}, "edge-2": {Contribution, TrainTask},
+            "server": {Contribution, SiteEvaluation}, "edge-1": {Contribution, TrainTask}, "edge-2": {Contribution, TrainTask},
             "client": {TrainTask, EvaluateTask},
         })  # fmt: skip
 

@@ -6,10 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 import hansa as hs
-from hansa._compat.wire.evaluations import read_scores, write_scores
-from hansa.core.learner.script_reports import Ending
 from hansa.core.message import decode, encode
-from hansa.learners.evaluation.site_evaluation import Scores, SiteEvaluation, make_evaluation
+from hansa.decentralized.buffered_scores import BufferedScores
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation, make_evaluation
 
 NAMES = ["recall of C50: breast", "top:5", "a:b:c", "f1:macro", ":", "notice:pooled_only", "notice:left_out:hiv"]
 
@@ -25,15 +24,15 @@ def test_metric_may_have_any_name(name):
     assert evaluation.flatten() == measured | {"examples": 30.0}
 
 
-def test_former_message_carries_the_same_evaluation():
+def test_buffered_scores_carry_the_same_evaluation():
     evaluation = replace(
         make_evaluation(3, {"f1": 0.5, "f1:0": 20.0, "examples:weight": 12.5, "metrics_withheld": 1.0}, 30),
         is_uncounted=True,
         is_pooled_only=True,
         cells=[(4, 7.0)],
-        ending=Ending.FAILED,
+        outliers="replaced",
     )
-    assert read_scores(decode(encode(write_scores(evaluation)), Scores)) == evaluation
+    assert BufferedScores.of(evaluation).to_evaluation() == evaluation
 
 
 def test_outline_is_the_same_for_any_rows():
@@ -55,8 +54,8 @@ def test_server_cannot_tell_which_site_has_one_patient_with_a_flag():
 
     plan = hs.Plan(hs.FedAvg(rounds=1), hs.learners.Softmax(), hs.secure_sum(), defaults="0.6", target="died")
     run = hs.simulate(plan, hs.data.load(tables), record=("server",), progress=False).raise_if_failed()
-    received = {site: message for site, message in run.view("server").messages if isinstance(message, Scores)}
+    received = {site: message for site, message in run.view("server").messages if isinstance(message, SiteEvaluation)}
 
     assert received["north"] == received["south"] == received["west"]
-    assert run.traffic["Scores"].messages == 3  # the name by which programs know it
+    assert run.traffic["SiteEvaluation"].messages == 3
     assert "left out fewer than 5 people" in " ".join(record.note for record in run.history)

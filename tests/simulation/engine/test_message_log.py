@@ -29,7 +29,7 @@ def test_traffic_counts_frame_bytes() -> None:
     for kind, traffic in run.traffic.items():
         frames = [encode(m) for m in messages if type(m).__name__ == kind]
         assert traffic == Traffic(len(frames), sum(map(len, frames))), kind
-    assert set(run.traffic) == {"TrainTask", "Contribution", "EvaluateTask", "Scores"}
+    assert set(run.traffic) == {"TrainTask", "Contribution", "EvaluateTask", "SiteEvaluation"}
     assert total(run.traffic.values()).messages == len(messages)
     assert len(run.log.entries) == len(messages) + len(run.history)
 

@@ -44,16 +44,16 @@ class Census:
     Args:
         flow: the steps at which rows are counted.
         labels: the plan's labels.
+        coding: the check of how the sites code their columns.
         slots: 1 to add up the sites' counts, or the number of sites to keep them apart.
         is_noisy: whether DP noise is added. Only the rows of each step are then sent, to which one row adds at most 1.
-        coding: the check of how the sites code their columns; None if a machine of the run lacks it.
     """
 
     flow: RowFlow
     labels: list[PlanLabel]
+    coding: CodingCheck
     slots: int = 1
     is_noisy: bool = False
-    coding: CodingCheck | None = None
 
     @cached_property
     def shapes(self) -> Shapes:
@@ -68,7 +68,7 @@ class Census:
             _PEOPLE_OUTSIDE: (self.slots, len(self.flow.selection.subsets)),
             _CONTRIBUTES: (),
             _ABSENT_LABELS: (len(self.labels),),
-            **({} if self.coding is None else self.coding.shapes),
+            **self.coding.shapes,
         }
 
     def make_empty_sums(self) -> dict[str, Array]:
@@ -76,7 +76,7 @@ class Census:
         return {name: np.zeros(shape) for name, shape in self.shapes.items()}
 
     def compute_sums(
-        self, table: Table, rules: Criteria, *, judges_locally: bool, names_read: frozenset[str] | None = None
+        self, table: Table, rules: Criteria, *, judges_locally: bool, names_read: frozenset[str]
     ) -> dict[str, Array]:
         """Return a site's sums, as they may leave it.
 
@@ -84,7 +84,7 @@ class Census:
             table: the site's cohort, which the query has already read.
             rules: those of the site's output checker.
             judges_locally: whether the site's counts must be safe on their own.
-            names_read: the columns and variables whose labels are checked; None for all.
+            names_read: the columns and variables whose labels are checked.
         """
         counts = self.flow.count(table)
         if self.is_noisy:
@@ -106,9 +106,7 @@ class Census:
 
         label_rows = match_labels(self.labels, table, names_read)
         is_absent = flag_absent_labels(self.labels, label_rows, table, rules.min_rows)
-        coding_sums = {}
-        if self.coding is not None:
-            coding_sums = self.coding.compute_sums(table, label_rows, is_absent, rules.min_rows, names_read or ())
+        coding_sums = self.coding.compute_sums(table, label_rows, is_absent, rules.min_rows, names_read)
 
         is_shown = ~withheld
         return {
@@ -177,7 +175,7 @@ class Census:
             sites=sites,
             contributing_sites=round(total[_CONTRIBUTES].item()),
             absent_labels=list_absent_labels(self.labels, total[_ABSENT_LABELS]),
-            coding_doubts=[] if self.coding is None else self.coding.list_doubts(total),
+            coding_doubts=self.coding.list_doubts(total),
         )
 
 

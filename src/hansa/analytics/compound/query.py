@@ -27,7 +27,6 @@ from hansa.analytics.table import Table
 from hansa.core.disclosure import DisclosureError
 from hansa.core.study import Definition
 from hansa.core.tensor import Array
-from hansa.core.wire_features import UNKNOWN_PEERS, Peers
 from hansa.errors import RunError
 
 Inputs: TypeAlias = Any
@@ -68,14 +67,12 @@ class Outcomes:
         sites: the names of the parties, which are the values of the column :data:`~hansa.analytics.table.SITE`.
         answers: the answers, by the name of the part.
         failures: the errors of the parts that have no answer, because of the data or of a site's policy.
-        peers: what all machines of the run support.
         checks_outputs: whether the parts' sums pass the output checker.
     """
 
     sites: Sequence[str]
     answers: Mapping[str, Answer] = field(default_factory=dict)
     failures: Mapping[str, RunError] = field(default_factory=dict)
-    peers: Peers = field(default=UNKNOWN_PEERS, kw_only=True)
     checks_outputs: bool = field(default=False, kw_only=True)
 
     def __contains__(self, name: str) -> bool:

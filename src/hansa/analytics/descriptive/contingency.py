@@ -31,7 +31,6 @@ from hansa.analytics.query import (
     State,
     Sums,
     get_weights,
-    read_peers,
 )
 from hansa.analytics.table import Table
 from hansa.analytics.wide_sums import FLOAT_LIMBS, join_floats, split_floats
@@ -39,7 +38,6 @@ from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support
 from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError
 
 FISHER_P_VALUE: Final = "fisher_p_value"
@@ -122,7 +120,7 @@ class Contingency(Groupable, Weightable, FactorQuery):
             covers_flat=("weight",),
             margins="both",
         )
-        merged = MergedLines("merged", cells, wire_feature=WireFeature.MERGED_CATEGORIES)
+        merged = MergedLines("merged", cells)
         return [replace(self._declare_rows(design), guards_inference=True), cells, merged]
 
     def _find_cells(self, table: Table, design: Design) -> Array:
@@ -181,8 +179,7 @@ class Contingency(Groupable, Weightable, FactorQuery):
             remarks.append("Weights count as frequencies, also in the test.")
 
             # Fractional weights can add up to integers, so one more round asks the parties whether they have any.
-            can_ask = read_peers(total).support(WireFeature.FRACTIONAL_WEIGHTS)
-            if _needs_exact_test(tested) and can_ask and FRACTIONAL_WEIGHTS not in state:
+            if _needs_exact_test(tested) and FRACTIONAL_WEIGHTS not in state:
                 return design.to_state({FRACTIONAL_WEIGHTS: np.ones(())})
 
         notes, test_remarks = run_independence_test(

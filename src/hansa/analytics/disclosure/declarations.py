@@ -15,7 +15,6 @@ from hansa.analytics.table import Table
 from hansa.core.disclosure import Cells, Combinations, Steps, Subset, Support, Variation
 from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.tensor import Array
-from hansa.core.wire_features import WireFeature
 
 _MAX_COMPARED_MEANS: Final = 200
 """The Gram matrix grows with the square of the columns, so wider tables of means go without it."""
@@ -108,14 +107,7 @@ def declare_means(labels: Sequence[str], values: Callable[[Table], Array], scree
     if screen:
         return [leverage]
 
-    rare = Variation(
-        leverage.screen,
-        labels,
-        values,
-        is_required=False,
-        guards_inference=True,
-        wire_feature=WireFeature.LEVERAGE_CHECKS,
-    )
+    rare = Variation(leverage.screen, labels, values, is_required=False, guards_inference=True)
     return [rare, leverage]
 
 

@@ -114,7 +114,6 @@ class FootprintLayout:
     query: Query
     state: State
     min_rows: int
-    has_level_counts: bool = False
 
     @cached_property
     def _levels(self) -> Mapping[str, Sequence[Label]]:
@@ -148,8 +147,7 @@ class FootprintLayout:
             is_solvable = self._facts.is_linear_model or len(covariates) == 1
             columns = [name for name in columns if name not in covariates]
             others = covariates if is_solvable else []
-            if self.has_level_counts:
-                sums += [term for name in covariates for term in self._list_counted_sums(name, columns)]
+            sums += [term for name in covariates for term in self._list_counted_sums(name, columns)]
 
         for other in others:
             levels: Sequence[int | None] = range(len(self._levels[other])) if other in self._levels else [None]

@@ -24,7 +24,6 @@ from hansa.core.disclosure import Criteria, Findings, Support
 from hansa.core.disclosure.leverage import compute_gram, find_blamed_columns, find_isolated_rows
 from hansa.core.disclosure.supports import SingledOut
 from hansa.core.tensor import Array
-from hansa.core.wire_features import WireFeature
 
 _IDENTITY_LIMIT: Final = 0.999
 """Above this leverage, some columns satisfy a linear identity for everyone but one person."""
@@ -70,7 +69,6 @@ class Leverage(Support[Table]):
     def __post_init__(self) -> None:
         object.__setattr__(self, "is_fixed", True)
         object.__setattr__(self, "guards_inference", True)
-        object.__setattr__(self, "wire_feature", WireFeature.LEVERAGE_CHECKS)
 
     @property
     def products_shape(self) -> tuple[int, ...]:

@@ -28,7 +28,7 @@ _Path: TypeAlias = tuple[str, ...]
 
 _ONLY_COUNTS_COMPARED: Final = (
     "The analyses were checked for nearly equal sets of rows only by their numbers of rows, because a machine of the run has the"
-    " site scope, or may have a release before 0.5.0."
+    " site scope."
 )
 
 

@@ -13,14 +13,6 @@ from typing import Final, final
 import msgspec
 import numpy as np
 
-from hansa._compat.queries.flags import (
-    PEERS_ENTRY,
-    PLAIN_SUMS_ONLY,
-    PROTOCOL_ENTRY,
-    decode_peers,
-    encode_peers,
-    encode_protocol,
-)
 from hansa.analytics.disclosure.declarations import declare_indicators
 from hansa.analytics.disclosure.leverage_checks import Leverage
 from hansa.analytics.disclosure.study_checks import declare_study
@@ -40,19 +32,20 @@ from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.table import SITE, Table
 from hansa.analytics.vectors import Shapes
 from hansa.core.disclosure import Cells, Criteria, Findings, Support
-from hansa.core.disclosure.rules import count_flags
+from hansa.core.disclosure.rules import FLAG_COUNT
 from hansa.core.disclosure.suppression import Margins, add_complementary_cells, find_small_cells
 from hansa.core.examples import Examples, Shard
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import Column, StudyOutline
 from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array, Tensor
-from hansa.core.wire_features import Peers
 
 FLAGS: Final = "@flags"
 """The sum, in a tally and beside a query's own sums, of the criteria that the parties ask for."""
 PARTIAL: Final = "@partial"
 """The sum that counts the parties which withheld something because of their own rows."""
+CHECKER_SHAPES: Final[Shapes] = {FLAGS: (FLAG_COUNT,), PARTIAL: ()}
+"""The shapes of the sums that accompany those of a checked query."""
 
 _REQUEST: Final = "@tally/"
 _SPELLING_RULES: Final = "@spelling rules"
@@ -77,10 +70,9 @@ class PublicState:
         findings: the findings for the pooled tallies, by support.
         requested: the supports that the parties are asked to tally. If there are none, they send the query's sums.
         partial_parties: the largest number of parties that withheld something in a round so far.
-        spelling_rules: the rule for each of the query's hashed columns. It is None if the parties compare exact spellings
-            and count no rows, which they do unless ``peers`` support the extended sums.
+        spelling_rules: the rule for each of the query's hashed columns. It is None under DP noise, where the parties
+            compare exact spellings.
         counts_rows: whether the sums of the answer's accounting accompany the query's in this round.
-        peers: what the run relies on all machines to support. Under noise that is nothing beyond the query's own sums.
         left_out: the variables without which the query goes on, because they single out a few people.
         sends_footprints: whether :mod:`~hansa.analytics.disclosure.footprints` accompany the sums of the accounting.
         uncovered: those of ``left_out`` that are left out because too few sites have them instead.
@@ -96,7 +88,6 @@ class PublicState:
     partial_parties: int = 0
     spelling_rules: tuple[SpellingRule, ...] | None = None
     counts_rows: bool = False
-    peers: Peers = PLAIN_SUMS_ONLY
     left_out: tuple[str, ...] = ()
     sends_footprints: bool = False
     uncovered: tuple[str, ...] = ()
@@ -115,7 +106,6 @@ class PublicState:
         return PublicState(
             query,
             spelling_rules=self.spelling_rules,
-            peers=self.peers,
             left_out=self.left_out,
             sends_footprints=self.sends_footprints,
             uncovered=self.uncovered,
@@ -135,10 +125,6 @@ class PublicState:
             arrays[_SPELLING_RULES] = np.array(self.spelling_rules, np.int64)
         if self.counts_rows:
             arrays[_COUNTS_ROWS] = np.array(True)
-        if encode_peers(self.peers):
-            arrays[PEERS_ENTRY] = np.array(True)
-        if encode_protocol(self.peers):
-            arrays[PROTOCOL_ENTRY] = np.array(self.peers.protocol)
         texts = {
             _LEFT_OUT: self.left_out,
             _UNCOVERED: self.uncovered,
@@ -161,7 +147,6 @@ class PublicState:
         findings = {}
         requested = []
         partial_parties = 0
-        protocol = 0
         spelling_rules = None
         texts: dict[str, tuple[str, ...]] = {_LEFT_OUT: (), _UNCOVERED: (), _COVERAGE: (), _AS_CODES: ()}
         for name, tensor in tensors.items():
@@ -171,13 +156,11 @@ class PublicState:
                 requested.append(name.removeprefix(_REQUEST))
             elif name == PARTIAL:
                 partial_parties = int(tensor.array)
-            elif name == PROTOCOL_ENTRY:
-                protocol = int(tensor.array)
             elif name == _SPELLING_RULES:
                 spelling_rules = tuple(map(SpellingRule, tensor.array.tolist()))
             elif name in texts:
                 texts[name] = msgspec.json.decode(tensor.array.tobytes(), type=tuple[str, ...])
-            elif name not in (_COUNTS_ROWS, _SENDS_FOOTPRINTS, _ASKS_FOR_CODING, PEERS_ENTRY, POSITION):
+            elif name not in (_COUNTS_ROWS, _SENDS_FOOTPRINTS, _ASKS_FOR_CODING, POSITION):
                 query[name] = tensor.array
 
         return PublicState(
@@ -187,7 +170,6 @@ class PublicState:
             partial_parties,
             spelling_rules=spelling_rules,
             counts_rows=_COUNTS_ROWS in tensors,
-            peers=decode_peers(PEERS_ENTRY in tensors, has_extended_sums=spelling_rules is not None, protocol=protocol),
             left_out=texts[_LEFT_OUT],
             uncovered=texts[_UNCOVERED],
             coverage_remarks=texts[_COVERAGE],
@@ -234,14 +216,9 @@ def select_read_columns(query: Query, names: Sequence[str]) -> tuple[str, ...]:
     return tuple(sorted(table.reading.columns))
 
 
-def list_checker_shapes(peers: Peers) -> Shapes:
-    """Return the shapes of the sums that accompany those of a checked query."""
-    return {FLAGS: (count_flags(peers),), PARTIAL: ()}
-
-
-def list_tally_shapes(supports: Sequence[Support[Table]], peers: Peers) -> Shapes:
+def list_tally_shapes(supports: Sequence[Support[Table]]) -> Shapes:
     """Return the shapes of the sums in an exchange of tallies."""
-    shapes: dict[str, tuple[int, ...]] = {FLAGS: (count_flags(peers),)}
+    shapes: dict[str, tuple[int, ...]] = {FLAGS: (FLAG_COUNT,)}
     for support in supports:
         shapes[support.name] = support.products_shape if isinstance(support, Leverage) else support.tally_shape
     return shapes

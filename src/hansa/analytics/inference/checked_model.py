@@ -23,13 +23,12 @@ from hansa.analytics.inference.model_cells import FLAG_VALUES, Finding, ModelCel
 from hansa.analytics.inference.model_display import MODELS_RISK, add_risk_ratios, add_term_order
 from hansa.analytics.inference.model_output import protect
 from hansa.analytics.inference.rare_terms import RareTermsModel
-from hansa.analytics.query import CHECKS_INFERENCE, Answer, State, Sums, get_min_rows, read_peers
+from hansa.analytics.query import Answer, State, Sums, get_min_rows
 from hansa.analytics.table import SITE, SITE_ALIAS, Table
 from hansa.analytics.wide_sums import decode_moments
 from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.tensor import Array
-from hansa.core.wire_features import WireFeature
 
 THREAT_MODEL: Final = ThreatModel(
     "The server sees a model's two-way counts of factors, flags and events, even small ones, and is trusted to hide the"
@@ -55,10 +54,6 @@ THREAT_MODEL: Final = ThreatModel(
 
 _NEGLIGIBLE_SLOPE: Final = 0.01
 """With a smaller slope per standard deviation, a covariate gives all people nearly the same risk."""
-_NOT_CHECKED: Final = (
-    "The model is not checked for small counts that it implies, because a machine of the run may have a release before"
-    f" {WireFeature.MODEL_CELLS.release}."
-)
 
 
 class CheckedModel(RareTermsModel):
@@ -186,7 +181,7 @@ class CheckedModel(RareTermsModel):
 
         # Plain counts would not be those of a weighted estimate.
         is_weighted = np.max(summary.get("weighted", 0)) > 0.5
-        if is_weighted or not read_peers(summary).support(WireFeature.LEVEL_COUNTS):
+        if is_weighted:
             return state
 
         moments = decode_moments(summary["moments"])
@@ -249,9 +244,7 @@ class CheckedModel(RareTermsModel):
         request = {**state, FLAG_VALUES: self._find_flags(design, summary)}
         if not self._list_cells(request).spans and not self.adjusts_for_site:
             return state
-        if read_peers(summary).support(WireFeature.MODEL_CELLS):
-            return request
-        return design.add_remarks(_NOT_CHECKED).to_state(state) if CHECKS_INFERENCE in summary else state
+        return request
 
     def _find_flags(self, design: Design, summary: Sums) -> Array:
         """Return the two values of each variable and of the outcome, with zeros for one that is no flag."""

@@ -72,7 +72,6 @@ from hansa.analytics.query import (
     Sums,
     get_min_rows,
     get_suppressed,
-    read_peers,
     require_columns,
     require_finite,
     require_rows,
@@ -84,7 +83,6 @@ from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.tensor import Array
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, RunError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -521,8 +519,7 @@ class Cox(ClusteredModel):
             )
 
         state = self._start_pooled_fit(design.to_state(arrays), by_stratum, total)
-        counts_fractions = read_peers(total).support(WireFeature.FRACTIONS_AT_RISK)
-        return cox_merging.add_starts(state, counts) if "merged" in state and counts_fractions else state
+        return cox_merging.add_starts(state, counts) if "merged" in state else state
 
     def _check_summary(self, total: Sums, rows: float) -> None:
         """Check that the pooled data have enough rows, a coefficient to fit, and events.
@@ -553,7 +550,7 @@ class Cox(ClusteredModel):
         state = cox_pooled.start_fit(state, by_stratum, is_efron=self.ties == "efron")
 
         times = cox_grid.to_times(self.grid, state["times"])
-        if read_peers(total).support(WireFeature.POOLED_HAZARDS_TEST) and np.ptp(times) > 0:
+        if np.ptp(times) > 0:
             return {**state, "clock": np.array([times.mean(), times.std()])}
         return state
 
@@ -563,7 +560,7 @@ class Cox(ClusteredModel):
         if not isinstance(result, newton.Maximum):
             return result
 
-        if "clock" in state and read_peers(total).support(WireFeature.HAZARDS_TEST_RESIDUALS):
+        if "clock" in state:
             state = {**state, "extended": np.ones(())}
         return _record_maximum(state, result, total)
 
@@ -586,8 +583,7 @@ class Cox(ClusteredModel):
         if "clock" in state:
             times = proportional_hazards.standardize_times(cox_grid.to_times(self.grid, state["times"]), state)
             state = {**state, **cox_pooled.extend_derivatives(sets, result.coefficients, total, times)}
-            if read_peers(total).support(WireFeature.HAZARDS_TEST_RESIDUALS):
-                hazards["timed hazards"] = partial_likelihood.tabulate_hazards(sets, size, times)
+            hazards["timed hazards"] = partial_likelihood.tabulate_hazards(sets, size, times)
 
         if self._is_robust(state):
             return {**state, **hazards}
@@ -628,7 +624,7 @@ class Cox(ClusteredModel):
             "rows": state["rows"].item(),
             "events": state["died"].item(),
             "log_likelihood": state["likelihood"].item(),
-            "null_log_likelihood": _get_null_likelihood(state).item(),
+            "null_log_likelihood": state["null likelihood"].item(),
         }
         if self._is_by_site:
             notes["concordance"] = cox_by_site.read_concordance(residual_sums)
@@ -645,10 +641,7 @@ class Cox(ClusteredModel):
                 names, test_sums, state["unit"].item(), is_robust=self._is_robust(state)
             )
         else:
-            remarks.append(
-                "Proportional hazards are not tested: the events have too few different times, or a machine of the run may"
-                f" have a release before {WireFeature.HAZARDS_TEST_RESIDUALS.release}."
-            )
+            remarks.append("Proportional hazards are not tested: the events have too few different times.")
 
         # The strata have no coefficients, so the fit predicts without their levels.
         levels = {name: labels for name, labels in design.levels.items() if name not in self._follow_up.pooled_strata}
@@ -670,13 +663,8 @@ def _record_maximum(state: State, maximum: newton.Maximum, sums: Sums) -> State:
         "at": maximum.coefficients,
         "covariance": maximum.covariance,
         "likelihood": undo_unit(sums["likelihood"]),
-        "null likelihood": undo_unit(_get_null_likelihood(state)),
+        "null likelihood": undo_unit(state["null likelihood"]),
     }
-
-
-def _get_null_likelihood(state: State) -> Array:
-    """Return the log-likelihood without covariates, which a checkpoint of 0.3.0 lacks."""
-    return state.get("null likelihood", np.array(np.nan))
 
 
 def _is_diverging(state: State) -> bool:

@@ -16,7 +16,6 @@ from hansa.analytics.query import CHECKS_INFERENCE, SUPPRESSED, Sums, get_suppre
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Cells, Steps, Support
 from hansa.core.tensor import Array
-from hansa.core.wire_features import WireFeature
 
 _OUTCOMES: Final = {"event": DIED, "competing event": COMPETED, "censoring": CENSORED}
 _CAUSES: Final = ("event", "competing event")
@@ -90,8 +89,6 @@ class CurveSteps:
             self.has_competing,
             is_fixed=True,
             guards_inference=True,
-            # A machine that can read a plan with competing events also has this support.
-            wire_feature=None if self.has_competing else WireFeature.CURVE_POINTS,
         )
 
     def declare_figure(self, all_times: Sequence[float]) -> Support[Table]:
@@ -102,7 +99,6 @@ class CurveSteps:
             fine=replace(self, times=all_times)._declare_points(),
             is_fixed=True,
             guards_inference=True,
-            wire_feature=WireFeature.FULL_CURVES,
         )
 
     def declare(self, horizon: float | None) -> list[Support[Table]]:

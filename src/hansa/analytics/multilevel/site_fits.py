@@ -22,7 +22,6 @@ from hansa.analytics.query import Answer
 from hansa.analytics.table import SITE, Table
 from hansa.core.disclosure import DisclosureError
 from hansa.core.tensor import Array
-from hansa.core.wire_features import WireFeature
 from hansa.errors import MessageRefused, RunError
 
 _OMIT: Final = 'rare_terms = "omit"'
@@ -68,7 +67,7 @@ class SiteFits:
         parts: dict[str, Inputs] = {}
         for site in list_groups(SITE, outcomes.sites):
             parts[site.label] = site
-            if site.label in outcomes.failures and outcomes.peers.support(WireFeature.SITE_COVARIATES):
+            if site.label in outcomes.failures:
                 parts[_SURVEY + site.label] = site
 
             omitted = _list_flagged(outcomes, site.label, MISSING, CONSTANT)
@@ -148,10 +147,6 @@ class SiteFits:
         remedy = (
             f"fit all sites together, as {one_stage_model}, or choose the sites by a criterion other than their results"
         )
-        feature = WireFeature.SITE_COVARIATES
-        if not outcomes.peers.support(feature):
-            remedy += f". If a site lacks a covariate, upgrade every machine to {feature.release}"
-
         if any(_OMIT in error.remedy for error in withheld.values()):
             remedy += f". With {_OMIT} in the analysis, each site omits its rare terms"
 

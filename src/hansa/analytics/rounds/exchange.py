@@ -17,7 +17,6 @@ from hansa.analytics.rounds.setup import SumRange
 from hansa.core.party import Party, broadcast
 from hansa.core.protocol import Aggregation, StageState
 from hansa.core.tensor import Array, Tensor
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import QuorumNotReached
 
 
@@ -39,9 +38,9 @@ def make_sum(
     size: int,
     sum_range: SumRange,
     *,
-    peers: Peers,
+    has_noise: bool,
 ) -> ExactSum:
-    """Return the exact summation for a question's exchange, in a form that the ``peers`` support."""
+    """Return the exact summation for a question's exchange. ``has_noise`` says that its total carries DP noise."""
     # The sum is bound to all public state, so a server that sends different states to the parties cannot unmask it.
     public_state = dict(question.told)
     for name, value in question.state.items():
@@ -58,7 +57,7 @@ def make_sum(
         largest=sum_range.largest,
         told=public_state,
         precision=sum_range.precision,
-        may_omit_recovery=peers.support(WireFeature.SUMS_WITHOUT_RECOVERY),
+        may_omit_recovery=not has_noise,
     )
 
 

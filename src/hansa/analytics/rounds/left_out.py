@@ -22,7 +22,6 @@ from hansa.analytics.inference.site_levels import hide_site_levels
 from hansa.analytics.query import Answer, State, Sums
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.core.disclosure.supports import DisclosureError, SingledOut
-from hansa.core.wire_features import WireFeature
 from hansa.errors import MessageRefused
 from hansa.presentation.accounting import Accounting
 
@@ -36,7 +35,7 @@ def leave_out(setup: QuerySetup, state: PublicState, finding: SingledOut, *, may
     ``may_exclude`` says that every party's rules let a model leave out a person with an extreme value.
 
     Raises:
-        DisclosureError: the query cannot do without them, or a party does not support that.
+        DisclosureError: the query cannot do without them.
     """
     if isinstance(setup.query, ExcludingModel):
         query_state = None
@@ -45,7 +44,7 @@ def leave_out(setup: QuerySetup, state: PublicState, finding: SingledOut, *, may
         return _restart_model(setup, state, query_state, finding)
 
     for labels in finding.choices:
-        if not state.peers.support(WireFeature.OMITTED_VARIABLES) or not set(labels).isdisjoint(state.left_out):
+        if not set(labels).isdisjoint(state.left_out):
             continue
 
         left_out = (*state.left_out, *dict.fromkeys(labels))
@@ -65,7 +64,7 @@ def leave_out(setup: QuerySetup, state: PublicState, finding: SingledOut, *, may
 
 def drop_redundant_columns(setup: QuerySetup, state: PublicState) -> PublicState:
     """Return the state, restarted if the Gram matrix among its findings shows that a model has redundant columns."""
-    if not isinstance(setup.query, ExcludingModel) or not state.peers.support(WireFeature.EXCLUDED_PEOPLE):
+    if not isinstance(setup.query, ExcludingModel):
         return state
 
     gram = state.findings.get("leverage")
@@ -75,7 +74,7 @@ def drop_redundant_columns(setup: QuerySetup, state: PublicState) -> PublicState
 
 def drop_constant_columns(setup: QuerySetup, state: PublicState, total: Sums) -> PublicState:
     """Return the state, restarted if a round's sums show that the selection of rows makes a model's column constant."""
-    if not isinstance(setup.query, ConstantTermsModel) or not state.peers.support(WireFeature.EXCLUDED_PEOPLE):
+    if not isinstance(setup.query, ConstantTermsModel):
         return state
 
     query_state = setup.query.drop_constant_columns(state.query, total, setup.study)
@@ -125,15 +124,10 @@ def describe_absent_people(setup: QuerySetup, accounting: Accounting | UnsetType
 def _restart_model(
     setup: QuerySetup, state: PublicState, query_state: State | None, refusal: DisclosureError
 ) -> PublicState:
-    """Return the state in which a model starts again, or raise the refusal if it has none or a machine cannot follow."""
-    feature = WireFeature.EXCLUDED_PEOPLE
-    if query_state is not None and state.peers.support(feature):
-        return _restart(state, query_state)
-
-    remedy = refusal.remedy
-    if query_state is not None:
-        remedy += f"; once all machines have release {feature.release}, a model can leave out a few people instead"
-    raise DisclosureError(_hide_sites(setup, refusal.what), remedy=remedy)
+    """Return the state in which a model starts again, or raise the refusal if it has none."""
+    if query_state is None:
+        raise DisclosureError(_hide_sites(setup, refusal.what), remedy=refusal.remedy)
+    return _restart(state, query_state)
 
 
 def _restart(state: PublicState, query_state: State) -> PublicState:

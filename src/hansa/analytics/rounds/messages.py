@@ -42,7 +42,7 @@ class Inquiry(Message, frozen=True, omit_defaults=True):
         parties: the contributors to every sum so far. All sums of a query cover the same parties.
         memory: the state of the aggregation stages.
         agreement: identifies the run and the attempt.
-        layout: the version of the queries' states; unset in a checkpoint of 0.2.0, whose query restarts.
+        layout: the version of the queries' states. A query whose checkpoint has another one starts again.
         accounting, footprints: those of the answer, once a round has counted the rows.
     """
 

@@ -30,7 +30,6 @@ from hansa.core.examples import Shard
 from hansa.core.party import Party
 from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array
-from hansa.core.wire_features import WireFeature
 
 ReleasedSums = NewType("ReleasedSums", Mapping[str, Array])
 """Sums that have passed the output checker. Only this module builds them."""
@@ -118,7 +117,7 @@ def compute_tallies(setup: QuerySetup, data: PartyRows, state: PublicState) -> R
     tallies |= _count_site(setup, state, checker, table)
     tallies |= _count_coverage(setup, data, state, table)
     tallies |= describe_coding(setup, data, state)
-    return ReleasedSums({FLAGS: checker.criteria.to_flags(peers=state.peers), **tallies})
+    return ReleasedSums({FLAGS: checker.criteria.to_flags(), **tallies})
 
 
 def compute_sums(round: RoundSetup, data: PartyRows) -> ReleasedSums:
@@ -144,7 +143,7 @@ def _sum_rows(round: RoundSetup, data: PartyRows) -> ReleasedSums:
         return ReleasedSums({**zeros, **_count_absent_people(round, data, checker, table)})
 
     sums = _compute_query_sums(round, data, table)
-    if setup.admits_small_sites(state):
+    if setup.pools_tallies:
         sums[ABSENT_PEOPLE] = np.array(AbsentPeople(), np.float64)
 
     sums |= _compute_footprints(round, data, table, sums)
@@ -168,9 +167,7 @@ def _sum_rows(round: RoundSetup, data: PartyRows) -> ReleasedSums:
     rules = checker.criteria if setup.checks_outputs else Criteria(min_rows=1)
     judges_locally = not setup.is_secure or checker.rules.scope == "site"
 
-    # If one site flags the labels of all variables, the others must too, or the sums of the flags would be wrong.
-    flags_only_read = state.peers.support(WireFeature.RELEVANT_LABELS)
-    names_read = data.names_read | table.reading.columns if flags_only_read else None
+    names_read = data.names_read | table.reading.columns
     return ReleasedSums(sums | census.compute_sums(table, rules, judges_locally=judges_locally, names_read=names_read))
 
 
@@ -235,11 +232,11 @@ def require_allowed(setup: QuerySetup, data: PartyRows, state: PublicState) -> N
 
 def _stays_out(setup: QuerySetup, state: PublicState, checker: OutputChecker, table: Table) -> bool:
     """Return whether the party adds zeros to an exchange, because it has fewer than ``min_site_rows`` people."""
-    if not (setup.has_roll_call(state) and checker.is_small_site(table)):
+    if not (setup.checks_outputs and checker.is_small_site(table)):
         return False
 
     analysis = setup.analysis or (setup.query,)
-    return not (setup.admits_small_sites(state) and may_join_secure_sum(checker, analysis, table))
+    return not (setup.pools_tallies and may_join_secure_sum(checker, analysis, table))
 
 
 def _admit(setup: QuerySetup, state: PublicState, checker: OutputChecker) -> OutputChecker:
@@ -253,7 +250,7 @@ def _admit(setup: QuerySetup, state: PublicState, checker: OutputChecker) -> Out
     if isinstance(setup.query, RareTermsModel):
         setup.query.check_omissions(state.query, is_allowed=setup.omits_rare_terms)
 
-    return _without_site_limit(checker) if setup.admits_small_sites(state) else checker
+    return _without_site_limit(checker) if setup.pools_tallies else checker
 
 
 @lru_cache(maxsize=8)
@@ -264,9 +261,9 @@ def _without_site_limit(checker: OutputChecker) -> OutputChecker:
 def _count_site(setup: QuerySetup, state: PublicState, checker: OutputChecker, table: Table) -> dict[str, Array]:
     """Return the terms with which a party that adds its rows answers the roll call."""
     terms = {}
-    if setup.has_roll_call(state):
+    if setup.checks_outputs:
         terms[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
-    if setup.admits_small_sites(state):
+    if setup.pools_tallies:
         people = checker.count_people_if_small(table)
         terms[SMALL_SITES] = np.array([people > 0, min(people, setup.min_rows)], np.float64)
     return terms
@@ -281,7 +278,7 @@ def _add_nothing(checker: OutputChecker, shapes: Shapes) -> ReleasedSums:
 def _count_absent_people(round: RoundSetup, data: PartyRows, checker: OutputChecker, table: Table) -> dict[str, Array]:
     """Return the terms by which the people of a small site that stays out enter the accounting, if its rules allow that."""
     setup = round.setup
-    if not setup.admits_small_sites(round.state) or not trusts_secure_sum(checker) or setup.counts_by_site:
+    if not setup.pools_tallies or not trusts_secure_sum(checker) or setup.counts_by_site:
         return {}
 
     # If the rows are selected by site, their count could be this site's alone.
@@ -337,7 +334,7 @@ def _compute_query_sums(round: RoundSetup, data: PartyRows, table: Table) -> dic
     return {
         **release.sums,
         **_count_site(setup, state, checker, table),
-        FLAGS: checker.criteria.to_flags(peers=state.peers),
+        FLAGS: checker.criteria.to_flags(),
         PARTIAL: np.array(float(release.is_partial)),
     }
 
@@ -394,7 +391,7 @@ def _check_columns(setup: QuerySetup, data: PartyRows, state: PublicState, table
     Raises:
         DisclosureRefusal: it does not offer one, or allows no output per site.
     """
-    if state.peers.support(WireFeature.HIDDEN_SITE_TERMS) and setup.query.adjusts_for_site:
+    if setup.query.adjusts_for_site and not setup.has_noise:
         table.excuse_site_term()
 
     checker = get_checker(data.shard, setup.min_rows)

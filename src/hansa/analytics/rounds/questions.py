@@ -68,7 +68,7 @@ class QuestionReader:
 
         shapes = setup.list_shapes(state, question.parties)
         size = count_elements(shapes)
-        summation = make_sum(self._aggregation, question, size, setup.choose_range(state), peers=state.peers)
+        summation = make_sum(self._aggregation, question, size, setup.choose_range(state), has_noise=setup.has_noise)
         prepared = PreparedQuestion(RoundSetup(setup, state, question.parties), shapes, summation)
         self._latest = (question, prepared)
         return prepared

@@ -10,17 +10,14 @@ import numpy as np
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from hansa._compat.queries.flags import write_peers
-from hansa._compat.queries.footprints import estimate_footprints
 from hansa.analytics import spelling_rules
-from hansa.analytics.accounting.absent_labels import describe_absent_labels
 from hansa.analytics.accounting.census import withhold_counts, withhold_totals
 from hansa.analytics.accounting.coding_doubts import describe_doubts
 from hansa.analytics.agreed_codes import CODING_FLAGS
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.cluster_robust import warn_of_repeated_people
 from hansa.analytics.disclosure import output_checks
-from hansa.analytics.disclosure.footprints import Footprint, FootprintLayout, narrow_to_intercept
+from hansa.analytics.disclosure.footprints import Footprint, narrow_to_intercept
 from hansa.analytics.disclosure.leverage_checks import judge_flags, select_designs
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.disclosure.roll_call import (
@@ -60,17 +57,12 @@ from hansa.core.disclosure import Criteria, DisclosureError, assess
 from hansa.core.disclosure.supports import SingledOut
 from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.tensor import Array
-from hansa.core.wire_features import WireFeature
 from hansa.errors import RunError
 from hansa.presentation.accounting import Accounting
 from hansa.presentation.incomplete_answers import INCOMPLETE
 
 _NOT_COUNTED_UNDER_NOISE: Final = (
     "The rows and sites are not counted, and no label is checked, because differential privacy would not cover that."
-)
-_NOT_COUNTED_FOR_OLDER_PEERS: Final = (
-    "The rows and sites are not counted, no label is checked, and categories must be spelled alike at all sites, because a"
-    f" machine of the run may have a release before {WireFeature.EXTENDED_QUERY_SUMS.release}."
 )
 
 
@@ -85,7 +77,7 @@ class NextRound(NamedTuple):
 def begin_round(setup: QuerySetup, state: PublicState, accounting: Accounting | UnsetType) -> PublicState:
     """Return the state with the request to count the rows, if this is the first round in which the query knows them."""
     state = dataclasses.replace(state, is_restarted=False)
-    needs_count = state.peers.support(WireFeature.EXTENDED_QUERY_SUMS) and not accounting
+    needs_count = not setup.has_noise and not accounting
     if needs_count or isinstance(setup.query, Attrition):
         return dataclasses.replace(state, counts_rows=setup.query.select_rows(state.query) is not None)
     return state
@@ -168,18 +160,6 @@ def _judge_coverage(setup: QuerySetup, state: PublicState, total: Sums) -> Publi
     return dataclasses.replace(state, coverage_remarks=coverage.describe(total, setup.min_rows))
 
 
-def _describe_leverage(setup: QuerySetup, state: PublicState, total: Sums) -> list[str]:
-    """Return a remark if the leverages could not be checked."""
-    feature = WireFeature.LEVERAGE_CHECKS
-    if state.peers.support(feature):
-        return []
-
-    lacks_check = setup.pools_tallies and _read_criteria(setup, total).check_inference
-    if lacks_check and select_designs(setup.query.supports(state.query)):
-        return [f"Leverage is not checked, because a machine of the run may have a release before {feature.release}."]
-    return []
-
-
 def finish_round(
     setup: QuerySetup,
     state: PublicState,
@@ -237,7 +217,7 @@ def finish_round(
 
     accounting = accounting or _build_accounting(setup, state, total, len(sites))
     require_few_absent_people(setup, accounting, total)
-    if accounting and accounting.people_used and state.peers.support(WireFeature.REPEATED_PEOPLE):
+    if accounting and accounting.people_used:
         total = {**total, REPEATED_PEOPLE: np.array(float(accounting.people_used))}
 
     result = _advance_query(setup, state, total, sites, noise)
@@ -247,7 +227,7 @@ def finish_round(
 
     site_remarks = [*describe_small_sites(total), *describe_absent_people(setup, accounting, total)]
     result = result.with_remarks(*site_remarks, *state.coverage_remarks)
-    result = mark_left_out(setup, state, result).with_remarks(*_describe_leverage(setup, state, total))
+    result = mark_left_out(setup, state, result)
     if setup.has_noise:
         result = replace(result, remarks=[describe_noise(noise), *result.sentences])
     if setup.has_row_noise:
@@ -273,8 +253,6 @@ def update_footprints(
     layout = setup.plan_footprints(state)
     if layout is not None:
         return [replace(footprint, is_fine=not criteria.check_implied_counts) for footprint in layout.read(total)]
-    if isinstance(result, Answer) and setup.compares_sums and not state.sends_footprints:
-        return estimate_footprints(FootprintLayout(setup.query, state.query, setup.min_rows), result)
 
     if isinstance(result, Answer) and not criteria.check_implied_counts:
         list_centred = get_query_facts(setup.query).list_centred_covariates
@@ -291,7 +269,7 @@ def _settle_codes(setup: QuerySetup, state: PublicState, total: Sums) -> PublicS
     as_codes = setup.codes.settle(total)
     if not as_codes:
         return dataclasses.replace(state, asks_for_coding=False)
-    return dataclasses.replace(setup.make_first_state(state.peers), as_codes=as_codes, is_restarted=True)
+    return dataclasses.replace(setup.make_first_state(), as_codes=as_codes, is_restarted=True)
 
 
 def _settle_spelling_rules(state: PublicState, total: Sums) -> tuple[tuple[SpellingRule, ...] | None, bool]:
@@ -367,7 +345,6 @@ def _prepare_totals(
         sums[PUBLIC_LABELS] = encode_labels([*sites, *categories, *setup.study.strings])
     if setup.omits_rare_terms:
         sums[OMITS_RARE_TERMS] = np.ones(())
-    sums |= write_peers(state.peers)
 
     declared = setup.declare(state)
     query_sums = {*declared.shapes, *optional, REPEATED_PEOPLE}
@@ -400,8 +377,6 @@ def _add_accounting(
     if setup.has_noise:
         is_attrition = isinstance(setup.query, Attrition)
         return answer if is_attrition else answer.with_remarks(_NOT_COUNTED_UNDER_NOISE)
-    if not state.peers.support(WireFeature.EXTENDED_QUERY_SUMS):
-        return answer.with_remarks(_NOT_COUNTED_FOR_OLDER_PEERS)
 
     selection = setup.query.select_rows(state.query)
     if selection is None or accounting is UNSET:  # only a query of another package can end before it knows its rows
@@ -416,13 +391,10 @@ def _add_accounting(
 
     if accounting.people_used and setup.query.tests:
         answer = warn_of_repeated_people(answer)
-    if accounting.rows_used is None or not state.peers.support(WireFeature.REPEATED_PEOPLE):
+    if accounting.rows_used is None:
         accounting = replace(accounting, people_used=UNSET)
 
-    if state.peers.support(WireFeature.CODING_CHECKS):
-        remarks = describe_doubts(accounting, setup.min_rows)
-    else:  # nothing tells a rare label from another coding
-        remarks = describe_absent_labels(accounting.absent_labels, accounting.sites, setup.min_rows)
+    remarks = describe_doubts(accounting, setup.min_rows)
     return replace(answer, accounting=accounting).with_remarks(*remarks)
 
 

@@ -9,7 +9,6 @@ from typing import Any, Final, NamedTuple, final
 
 import numpy as np
 
-from hansa._compat.queries.tallies import select_known_supports
 from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
 from hansa.analytics import spelling_rules
 from hansa.analytics.accounting.absent_labels import PlanLabel, list_plan_labels
@@ -38,7 +37,6 @@ from hansa.core.disclosure.outline import outline_round
 from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.query_facts.record import QueryFacts
 from hansa.core.table import StudyOutline
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import MessageRefused
 
 DEFAULT_MAX_ABS_SUM: Final = 2.0**40
@@ -73,7 +71,7 @@ class _Declarations:
 
     @cached_property
     def supports(self) -> list[Support[Table]]:
-        """The sets of rows behind them, including those that some machine of the run lacks."""
+        """The sets of rows behind them."""
         setup = self._setup
         indicators = setup._indicators
         if indicators and isinstance(setup.query, ExcludingModel):
@@ -204,48 +202,32 @@ class QuerySetup:
         query = self.query
         for label in left_out[len(self.left_out) :]:
             narrowed = query.leave_out(label) if self.may_leave_out else None
-            if narrowed is None and isinstance(query, ExcludingModel):
-                # The label may name a site, so only the plan's own words are quoted.
-                covariates = " or ".join(f"'{name}'" for name in query.list_covariates() if name in label)
-                raise MessageRefused(
-                    f"the hub would drop {covariates or 'a term'} from a model, which changes its other estimates;"
-                    f" upgrade the hub to release {WireFeature.EXCLUDED_PEOPLE.release}, or remove that term from the plan"
-                )
             if narrowed is None:
                 raise MessageRefused("the server leaves out a variable that the query needs")
             query = narrowed
         return replace(self, query=query, left_out=left_out)
 
-    def can_continue(self, state: PublicState) -> bool:
-        """Return whether a saved state is valid. A server of 0.5.0 may have removed a model's term, which must start again."""
-        try:
-            self.narrow(state.left_out)
-        except MessageRefused:
-            return False
-        return True
+    def make_first_state(self) -> PublicState:
+        """Return the state of the query's first round."""
+        # DP noise covers only the query's own sums, so the parties cannot vote on spellings.
+        if self.has_noise:
+            return PublicState(self.query.first())
 
-    def make_first_state(self, peers: Peers) -> PublicState:
-        """Return the state of the query's first round, which asks only for sums that the ``peers`` support."""
         undecided = (SpellingRule.UNDECIDED,) * len(self.query.list_hashed_columns())
-        return PublicState(
-            self.query.first(),
-            spelling_rules=undecided if peers.support(WireFeature.EXTENDED_QUERY_SUMS) else None,
-            peers=peers,
-            sends_footprints=peers.support(WireFeature.FOOTPRINTS) and self.compares_sums,
-        )
+        return PublicState(self.query.first(), spelling_rules=undecided, sends_footprints=self.compares_sums)
 
     def list_supports(self, state: PublicState) -> list[Support[Table]]:
         """Return the sets of rows behind a round's sums."""
         supports = self.declare(state).supports
 
-        if isinstance(self.query, ExcludingModel) and state.peers.support(WireFeature.EXCLUDED_PEOPLE):
+        if isinstance(self.query, ExcludingModel):
             supports = [self.query.exempt_monomials(support, self.study) for support in supports]
 
             # A model sums no indicator until it knows its rows, and only then can it leave out the people who have a rare one.
             if self._indicators and self.query.select_rows(state.query) is None:
                 supports = [support for support in supports if support.name != "indicators"]
 
-        return select_known_supports(supports, state.peers) if self.is_secure else supports
+        return supports
 
     def list_requested(self, state: PublicState) -> list[Support[Table]]:
         """Return the supports whose tallies a question asks for."""
@@ -262,8 +244,7 @@ class QuerySetup:
     def plan_footprints(self, state: PublicState) -> FootprintLayout | None:
         """Return the footprints that accompany a round's sums; None if the round has none."""
         if state.sends_footprints and state.counts_rows and self.checks_outputs:
-            has_level_counts = state.peers.support(WireFeature.LEVEL_COUNTS)
-            return FootprintLayout(self.query, state.query, self.min_rows, has_level_counts)
+            return FootprintLayout(self.query, state.query, self.min_rows)
         return None
 
     def plan_census(self, state: PublicState, parties: int) -> Census | None:
@@ -281,29 +262,19 @@ class QuerySetup:
             raise MessageRefused("the server asks for counts of rows, which this round may not carry")
 
         flow = RowFlow(self.study.criteria, selection, applies_weights=not is_attrition)
-        coding = self._coding_check if state.peers.support(WireFeature.CODING_CHECKS) else None
-        return Census(
-            flow, self._labels, slots=parties if self.counts_by_site else 1, is_noisy=self.has_noise, coding=coding
-        )
-
-    def has_roll_call(self, state: PublicState) -> bool:
-        """Return whether the exchanges count the sites that are too small to add anything."""
-        return state.peers.support(WireFeature.ROLL_CALL) and self.checks_outputs
-
-    def admits_small_sites(self, state: PublicState) -> bool:
-        """Return whether a small site may add its rows to the exchanges, if its own rules allow that."""
-        return state.peers.support(WireFeature.SMALL_SITE_SUMS) and self.pools_tallies
+        slots = parties if self.counts_by_site else 1
+        return Census(flow, self._labels, self._coding_check, slots=slots, is_noisy=self.has_noise)
 
     def plan_coverage(self, state: PublicState) -> Coverage | None:
         """Return the count of each line's sites. It accompanies the tallies, which precede any sum, and the census."""
-        if state.peers.support(WireFeature.ROLL_CALL) and (state.requested or state.counts_rows) and self.may_leave_out:
+        if (state.requested or state.counts_rows) and self.may_leave_out:
             return Coverage(self.query, state.query, self.study.has_optional_columns)
         return None
 
     def list_shapes(self, state: PublicState, parties: int) -> Shapes:
         """Return the shapes of the sums that are sent in an exchange."""
-        roll_call: Shapes = {ROLL_CALL: (ROLL_CALL_SIZE,)} if self.has_roll_call(state) else {}
-        if self.admits_small_sites(state):
+        roll_call: Shapes = {ROLL_CALL: (ROLL_CALL_SIZE,)} if self.checks_outputs else {}
+        if self.pools_tallies:
             roll_call = {**roll_call, SMALL_SITES: (2,)}
         coverage = self.plan_coverage(state)
         if coverage is not None:
@@ -311,18 +282,18 @@ class QuerySetup:
         if state.asks_for_coding:
             roll_call = {**roll_call, **self.codes.shapes}
         if state.requested:
-            return {**output_checks.list_tally_shapes(self.list_requested(state), state.peers), **roll_call}
+            return {**output_checks.list_tally_shapes(self.list_requested(state)), **roll_call}
 
         shapes = dict(self.declare(state).shapes)
         if not self.has_noise:
             shapes.update(self.query.optional_shapes(state.query))
         if self.checks_outputs:
-            shapes.update(output_checks.list_checker_shapes(state.peers))
+            shapes.update(output_checks.CHECKER_SHAPES)
         if any(finding.ndim == 2 and finding.any() for finding in state.findings.values()):  # it may be a Gram matrix
             for design in select_unflagged(self.list_supports(state), state.findings):
                 shapes[design.name] = (len(design.labels),)
 
-        if self.admits_small_sites(state):
+        if self.pools_tallies:
             shapes[ABSENT_PEOPLE] = (len(AbsentPeople._fields),)
         if state.asks_for_spellings:
             shapes[SPELLING_FLAGS] = (len(self.query.list_hashed_columns()), spelling_rules.FLAG_COUNT)

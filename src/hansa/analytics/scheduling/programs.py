@@ -8,7 +8,6 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa._compat.queries.flags import encode_peers, encode_protocol
 from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.aggregation.statistics.word_sum import MAX_PARTIES, WordSum
 from hansa.analytics.disclosure.footprints import derive_key
@@ -17,23 +16,22 @@ from hansa.analytics.disclosure.output_checks import POSITION, PublicState
 from hansa.analytics.rounds.exchange import ask_and_sum, make_sum
 from hansa.analytics.rounds.messages import Question
 from hansa.analytics.rounds.party import PartyRows, send_vector
-from hansa.analytics.rounds.run_checks import omits_checks, require_same_checks
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.analytics.scheduling import batch
 from hansa.analytics.scheduling.parts import PartName
 from hansa.analytics.scheduling.schedule import CompoundCheckpoint, PartRun, Schedule
 from hansa.analytics.scheduling.views import ViewCache
 from hansa.core.party import Party
-from hansa.core.party.interface import get_peers
 from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import OBSERVER, Aggregation, Progress
 from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Tensor
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import MessageRefused, RunError
 
 EXCHANGES_PER_ROUND: Final = 4
 """A part's round has at most its tallies, a consent and its sums, and the first round begins with a further consent."""
+_LAYOUT: Final = 1
+"""The current value of :attr:`CompoundCheckpoint.layout`."""
 _SUMS_WORDS: Final = "@sums words"
 """The entry of a question's state that asks for a :class:`WordSum`."""
 
@@ -61,9 +59,6 @@ async def run_server(
         RunError: the query has no answer, or a party drops out. In the second case the run can be resumed.
     """
     checkpoint = await _start_or_resume(me)
-    new_record = _make_record(me)
-    if omits_checks(checkpoint.run.peers, new_record.peers):
-        checkpoint = replace(checkpoint, run=new_record)
 
     while True:
         checkpoint = replace(checkpoint, run=checkpoint.run.copy())
@@ -83,7 +78,7 @@ async def run_server(
         # The first exchange only asks for consent, so the query can still start again without a party.
         requests = [request for _, request in running]
         state = batch.encode_requests(requests)
-        if setup.is_secure and checkpoint.run.peers.support(WireFeature.WORD_SUMS) and len(parties) <= MAX_PARTIES:
+        if setup.is_secure and len(parties) <= MAX_PARTIES:
             state[_SUMS_WORDS] = Tensor(np.array(True))
 
         question = Question(
@@ -102,7 +97,7 @@ async def run_server(
         note = ""
         if len(exchange.contributors) < len(parties):
             note = f"the query restarts with {len(exchange.contributors)} of {len(parties)} sites"
-            checkpoint = replace(checkpoint, run=_make_record(me), parties=exchange.contributors)
+            checkpoint = replace(checkpoint, run=_make_record(), parties=exchange.contributors)
         else:
             totals = batch.split_total(requests, exchange.total, len(parties))
             for (run, request), total in zip(running, totals, strict=True):
@@ -125,9 +120,6 @@ async def answer_question(
     if any(request.state.requested for request in requests) and not setup.pools_tallies:
         raise MessageRefused("the server asks for tallies, which only a secure sum without noise may carry")
 
-    for request in requests:
-        require_same_checks(request.state.peers, lambda: _make_record(me).peers)
-
     has_footprints = any(request.setup.plan_footprints(request.state) for request in requests)
     key = await derive_key(me) if has_footprints else None
     data = PartyRows(me.data, me.name, position, key=key)
@@ -144,8 +136,7 @@ def _make_sum(
     segments = batch.list_segments(requests, question.parties)
     size = sum(segment.size for segment in segments)
 
-    peers = Peers(WireFeature.COMPOUND_QUERIES.protocol)  # no other machine takes part in such a plan
-    summation = make_sum(aggregation, question, size, batch.choose_range(requests), peers=peers)
+    summation = make_sum(aggregation, question, size, batch.choose_range(requests), has_noise=False)
     return WordSum(summation, segments) if _SUMS_WORDS in question.state else summation
 
 
@@ -153,18 +144,21 @@ async def _start_or_resume(me: Party) -> CompoundCheckpoint:
     """Return the checkpoint from which the server continues, and save it if this attempt is new."""
     checkpoint = me.saved
     if not isinstance(checkpoint, CompoundCheckpoint):
-        checkpoint = CompoundCheckpoint(0, _make_record(me), list(me.roster["client"]), {}, me.agreement)
+        checkpoint = CompoundCheckpoint(0, _make_record(), list(me.roster["client"]), {}, me.agreement, _LAYOUT)
         await me.save(checkpoint)
-    elif checkpoint.agreement != me.agreement:
+        return checkpoint
+
+    # The query cannot read a record of another layout, so it starts again.
+    if checkpoint.layout != _LAYOUT:
+        checkpoint = replace(checkpoint, run=_make_record(), layout=_LAYOUT)
+
+    if checkpoint.agreement != me.agreement:
         # A party answers each number once, and the interrupted attempt may have used the next.
         checkpoint = replace(checkpoint, round=checkpoint.round + 1, agreement=me.agreement)
         await me.save(checkpoint)
     return checkpoint
 
 
-def _make_record(me: Party) -> PartRun:
-    peers = get_peers(me)
-    state = PublicState({}, asks_for_coding=peers.support(WireFeature.AGREED_CODES)).to_tensors()
-    return PartRun(
-        PartName("", b""), state=state, encoded_peers=encode_peers(peers), peers_protocol=encode_protocol(peers)
-    )
+def _make_record() -> PartRun:
+    state = PublicState({}, asks_for_coding=True).to_tensors()
+    return PartRun(PartName("", b""), state=state)

@@ -14,7 +14,6 @@ import msgspec
 import numpy as np
 from msgspec import UNSET, UnsetType
 
-from hansa._compat.queries.flags import PEERS_FIELD, decode_peers
 from hansa.analytics.agreed_codes import CODING_FLAGS
 from hansa.analytics.compound.query import CompoundQuery, Outcomes
 from hansa.analytics.compound.selected import Selected
@@ -33,7 +32,6 @@ from hansa.analytics.studies.study import Study
 from hansa.core.disclosure import REFUSALS, DisclosureError, has_limits
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor
-from hansa.core.wire_features import Peers
 from hansa.errors import RunError
 from hansa.presentation.accounting import Accounting
 from hansa.presentation.incomplete_answers import summarize_gaps
@@ -76,7 +74,6 @@ class PartRun(msgspec.Struct, omit_defaults=True):
             the whole query has only its agreement on labelled columns.
         answer, failure: its outcome, once it has finished.
         footprints: those of the sums that its answer gives away.
-        encoded_peers, peers_protocol: for the whole query, the stored form of :attr:`peers`.
     """
 
     step: PartName
@@ -86,14 +83,7 @@ class PartRun(msgspec.Struct, omit_defaults=True):
     accounting: Accounting | UnsetType = UNSET
     answer: Answer | None = None
     failure: Failure | None = None
-    encoded_peers: bool = msgspec.field(default=False, name=PEERS_FIELD)
     footprints: list[Footprint] = []
-    peers_protocol: int = 0
-
-    @property
-    def peers(self) -> Peers:
-        """What all machines of the run support."""
-        return decode_peers(self.encoded_peers, protocol=self.peers_protocol)
 
     @property
     def is_finished(self) -> bool:
@@ -123,6 +113,7 @@ class CompoundCheckpoint(Message, frozen=True):
         parties: the contributors to every sum so far.
         memory: the state of the aggregation stages.
         agreement: identifies the run and the attempt.
+        layout: the version of ``run``. A query whose checkpoint has another one starts again.
     """
 
     tag = "hansa.compound-checkpoint/1"
@@ -133,6 +124,7 @@ class CompoundCheckpoint(Message, frozen=True):
     parties: list[str]
     memory: dict[str, Tensor]
     agreement: bytes
+    layout: int = 0
 
 
 @final
@@ -215,7 +207,7 @@ class Schedule:
             part = PartRun(step)
             part_setup = resolve_part(setup, step).setup
             if not isinstance(part_setup.query, CompoundQuery):
-                first_state = part_setup.make_first_state(self.run.peers)
+                first_state = part_setup.make_first_state()
                 part.state = server.begin_round(part_setup, first_state, UNSET).to_tensors()
             run.parts.append(part)
 
@@ -224,7 +216,7 @@ class Schedule:
     def _list_outcomes(self, run: PartRun) -> Outcomes:
         answers = {part.step.name: part.answer for part in run.parts if part.answer is not None}
         failures = {part.step.name: part.failure.to_error() for part in run.parts if part.failure is not None}
-        return Outcomes(self.sites, answers, failures, peers=self.run.peers, checks_outputs=self.root.checks_outputs)
+        return Outcomes(self.sites, answers, failures, checks_outputs=self.root.checks_outputs)
 
     def _find_running(
         self, run: PartRun, setup: QuerySetup, path: Sequence[PartName], parts: Sequence[ResolvedPart]
@@ -234,11 +226,6 @@ class Schedule:
 
         if not isinstance(setup.query, CompoundQuery):
             state = PublicState.from_tensors(run.state)
-            if not setup.can_continue(state):
-                state = server.begin_round(setup, setup.make_first_state(self.run.peers), UNSET)
-                run.phase = "consent"
-                run.state = state.to_tensors()
-                run.accounting = UNSET
             if run.phase == "tallies":
                 state = server.request_tallies(setup.narrow(state.left_out), state) or state
             yield run, Request(path, parts, run.phase, state)

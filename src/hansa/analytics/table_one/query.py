@@ -23,8 +23,6 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from hansa._compat.queries.flags import PEERS_FIELD, decode_peers, encode_peers
-from hansa._compat.queries.table_one import adapt_cell_sums, adapt_layout, adapt_related_variables
 from hansa.analytics.descriptive.contingency import FRACTIONAL_WEIGHTS, allows_exact_test
 from hansa.analytics.disclosure.declarations import QuantileSpacing, declare_means
 from hansa.analytics.factors.labels import (
@@ -48,7 +46,6 @@ from hansa.analytics.query import (
     get_min_rows,
     get_suppressed,
     get_weights,
-    read_peers,
     require_columns,
 )
 from hansa.analytics.ranks import order_statistics, search
@@ -72,7 +69,6 @@ from hansa.core.disclosure import Cells, Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import ConfigError, RunError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -95,7 +91,6 @@ class _Progress(msgspec.Struct, frozen=True):
         weight_unit: a power of two near the mean sample weight; None if no party has weights.
         dates: the continuous variables that hold dates.
         summaries: those of all variables.
-        encoded_peers: the stored form of :attr:`peers`.
         people: the number of people in each column, with NaN if they are suppressed; empty if each has one row.
     """
 
@@ -104,13 +99,7 @@ class _Progress(msgspec.Struct, frozen=True):
     weight_unit: float | None = None
     dates: list[str] = []
     summaries: list[Summary] = []
-    encoded_peers: bool = msgspec.field(default=False, name=PEERS_FIELD)
     people: list[float] = []
-
-    @property
-    def peers(self) -> Peers:
-        """What all machines of the run support."""
-        return decode_peers(self.encoded_peers)
 
     @staticmethod
     def from_state(state: State) -> _Progress:
@@ -250,18 +239,16 @@ class TableOne(Weightable, FactorQuery):
             return [""]
         return [f"{self.by.removeprefix('@')}={format_level(level)}" for level in design.levels[self.by]]
 
-    def _make_layout(self, design: Design, progress: _Progress) -> Layout:
+    def _make_layout(self, design: Design) -> Layout:
         levels = [design.levels.get(name, []) for name in self.columns]
 
         # After its levels, each variable has one category for all other values, and one for the missing ones.
-        layout = Layout(
+        return Layout(
             sizes=[len(labels) + 2 for labels in levels],
             continuous=[self.columns.index(name) for name in self._list_continuous(design)],
             n_columns=1 + len(self._label_groups(design)),
             ordered=[index for index, labels in enumerate(levels) if labels and format_level(labels[0])[:1].isdigit()],
-            separates_missing=True,
         )
-        return adapt_layout(layout, progress.peers)
 
     def _find_groups(self, table: Table, design: Design) -> Array:
         """Return each row's group; -1 for a row that is left out."""
@@ -293,7 +280,7 @@ class TableOne(Weightable, FactorQuery):
     def _get_shapes(self, design: Design, state: State) -> Mapping[str, tuple[int, ...]]:
         progress = _Progress.from_state(state)
         stage = progress.stage
-        layout = self._make_layout(design, progress)
+        layout = self._make_layout(design)
         n_groups = layout.n_columns - 1
         n_continuous = len(layout.continuous)
 
@@ -305,18 +292,17 @@ class TableOne(Weightable, FactorQuery):
                 "dates": (n_continuous,),
             }
         if stage == "cells":
-            shapes: dict[str, tuple[int, ...]] = {
+            return {
                 "counts": (layout.n_categories, layout.n_columns, FLOAT_LIMBS),
                 "moments": (n_continuous, layout.n_columns, *MOMENTS_SHAPE),
                 "people": (3, layout.n_columns),
                 FRACTIONAL_WEIGHTS: (),
             }
-            return adapt_cell_sums(shapes, progress.peers)
         return search.list_shapes(state, n_groups) if stage == "ranks" else {}
 
     def _declare_supports(self, design: Design, state: State) -> Sequence[Support[Table]]:
         progress = _Progress.from_state(state)
-        layout = self._make_layout(design, progress)
+        layout = self._make_layout(design)
         if progress.stage == "sizes":
             find_groups = partial(self._find_groups, design=design)
             groups = Cells[Table]("group rows", (layout.n_columns - 1,), find_groups, covers=("group rows", "sizes"))
@@ -326,7 +312,7 @@ class TableOne(Weightable, FactorQuery):
         if progress.stage == "cells":
             supports.append(JointCells("cells", layout, partial(self._read_rows, design=design, layout=layout)))
             if self.by is not None:
-                supports.append(self._declare_combinations(design, progress))
+                supports.append(self._declare_combinations(design))
             supports += declare_means(self._list_continuous(design), partial(self._read_continuous, design=design))
         elif progress.stage == "ranks":
             supports.append(search.declare_counts())
@@ -334,28 +320,25 @@ class TableOne(Weightable, FactorQuery):
             supports += _make_spacing(progress).declare(partial(self._split_by_column, design=design))
         return supports
 
-    def _declare_combinations(self, design: Design, progress: _Progress) -> Support[Table]:
+    def _declare_combinations(self, design: Design) -> Support[Table]:
         """Return the support for variables that differ in a few rows, since their counts would tell those rows' groups."""
-        layout = self._make_layout(design, progress)
-        labels = self._list_continuous(design)
+        layout = self._make_layout(design)
         origins = list(layout.continuous)
         categories = []
         for name, lines in zip(self.columns, layout.lines, strict=True):
             # As in a regression, the first level has no indicator.
-            for index, level in enumerate(design.levels.get(name, [])[1:], start=1):
-                labels.append(f"{name}={format_level(level)}")
+            for index in range(1, len(design.levels.get(name, []))):
                 origins.append(self.columns.index(name))
                 categories.append(lines.start + index)
 
         def read_variables(table: Table) -> Array:
             rows = self._read_rows(table, design, layout)
             indicators = [(rows.categories == category).any(axis=1) for category in categories]
-            variables = np.full((len(table), len(labels)), np.nan)
+            variables = np.full((len(table), len(origins)), np.nan)
             variables[rows.is_used] = np.column_stack([np.nan_to_num(rows.values), *indicators])
             return variables
 
-        related = RelatedVariables("related", layout, origins, read_variables, guards_inference=True)
-        return adapt_related_variables(related, labels, progress.peers)
+        return RelatedVariables("related", layout, origins, read_variables, guards_inference=True)
 
     def _read_continuous(self, table: Table, design: Design) -> Array:
         """Return the continuous variables, with NaN in the rows that are left out."""
@@ -375,12 +358,12 @@ class TableOne(Weightable, FactorQuery):
         if progress.stage == "sizes":
             return self._sum_sizes(table, design)
         if progress.stage == "cells":
-            layout = self._make_layout(design, progress)
+            layout = self._make_layout(design)
             rows = self._read_rows(table, design, layout)
             sums = dict(_sum_cells(rows, layout))
             sums["people"] = count_people_by_column(rows, table.persons, layout.n_columns)
             sums[FRACTIONAL_WEIGHTS] = np.asarray((rows.weights % 1).any())
-            return adapt_cell_sums(sums, progress.peers)
+            return sums
         if progress.stage == "spacing":
             return {}
 
@@ -412,7 +395,7 @@ class TableOne(Weightable, FactorQuery):
 
         if progress.stage == "cells":
             progress = replace(progress, summaries=self._summarize(design, progress, total))
-            if REPEATED_PEOPLE in total and progress.peers.support(WireFeature.TABLE_ONE_COUNTS):
+            if REPEATED_PEOPLE in total:
                 progress = replace(progress, people=read_people(total["people"], get_min_rows(total)))
             if progress.continuous:
                 first_bins = search.start(len(progress.continuous), progress.weight_unit)
@@ -453,14 +436,12 @@ class TableOne(Weightable, FactorQuery):
             weight_unit = choose_weight_unit(sum(sizes), total["group rows"][has_rows].sum())
 
         dates = [name for name, flag in zip(self._list_continuous(design), total["dates"], strict=True) if flag > 0.5]
-        progress = _Progress(
-            "cells", [sum(sizes), *sizes], weight_unit, dates, encoded_peers=encode_peers(read_peers(total))
-        )
+        progress = _Progress("cells", [sum(sizes), *sizes], weight_unit, dates)
         return progress.to_state(design)
 
     def _summarize(self, design: Design, progress: _Progress, total: Sums) -> list[Summary]:
         """Return each variable's summary from the sums of the stage cells."""
-        layout = self._make_layout(design, progress)
+        layout = self._make_layout(design)
         finding = get_suppressed(total, "cells", (layout.n_categories + len(layout.continuous), layout.n_columns))
         hidden_counts, hidden_moments = np.split(finding, [layout.n_categories])
         sizes = np.array(progress.sizes)

@@ -67,15 +67,12 @@ class Layout:
         continuous: the indices of the continuous variables.
         n_columns: one more than the number of groups.
         ordered: the indices of the variables whose levels begin with a number, such as stages or age bands.
-        separates_missing: whether missing values have a category of their own. If not, they are counted with the rare
-            and unlisted values, so they then need the same protection.
     """
 
     sizes: Sequence[int]
     continuous: Sequence[int]
     n_columns: int
     ordered: Sequence[int]
-    separates_missing: bool
 
     @property
     def n_categories(self) -> int:
@@ -159,7 +156,7 @@ class JointCells(Support[Table]):
         """Return the mask of one variable's suppressed counts, given their tallies of shape (3, categories, columns)."""
         hidden = np.zeros(cells.shape[1:], bool)
         if index not in self.layout.continuous:
-            values = slice(MISSING if self.layout.separates_missing else None)
+            values = slice(MISSING)
             hidden[values] = _suppress_counts(cells[:, values], criteria, is_ordered=index in self.layout.ordered)
 
         # The number of missing values is no secret, but the sum of a few people's weights is.

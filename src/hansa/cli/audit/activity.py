@@ -155,7 +155,7 @@ def _format_run(run: str, label: RunLabel, transfers: Sequence[Transfer]) -> str
 
         # The log has only a message's kind, which is the same for the names of metrics and for their values.
         kinds = {transfer.tag.partition("/")[0] for transfer in received}
-        if {"hansa.scores", "hansa.secure-sum.masked"} <= kinds:
+        if {"hansa.site-evaluation", "hansa.secure-sum.masked"} <= kinds:
             lines.append(_wrap("    ", _SCORES_NOTE))
 
     return "\n".join(lines)

@@ -85,7 +85,7 @@ def evaluate_file(
     overlaps = [_describe_overlap(model, file, is_held_out)]
     if other is not None:
         other_model = (other.artifact.learner, other.artifact.params)
-        totals = sum_site_scores(scored_model, other_model, shard, is_held_out, within_sites=True)
+        totals = sum_site_scores(scored_model, other_model, shard, is_held_out)
         assessment = add_difference(assessment, totals, other.name)
         overlaps.append(_describe_overlap(other, file, is_held_out))
 

@@ -16,7 +16,6 @@ from hansa.core.disclosure.declarations import (
     setting,
 )
 from hansa.core.tensor import Array
-from hansa.core.wire_features import UNKNOWN_PEERS, Peers, WireFeature
 from hansa.errors import ConfigError
 
 
@@ -112,7 +111,7 @@ class DisclosureRules:
             pair of covariates then rounds a whole model, and a few missing values can hide a variable of a Table 1.
             A site below ``min_site_rows`` also stays out of secure sums, and a model is refused instead of leaving out a
             person with an extreme value.
-            It is false from edition 0.6 on, but holds in any run with a machine of an earlier release.
+            It is false from edition 0.6 on.
 
     Raises:
         ConfigError: a limit is negative or not finite.
@@ -202,12 +201,8 @@ _FLAGS: Final = (
     "check_implied_counts",
     "hide_inner_zeros",
 )
-_FLAGS_BEFORE_0_6: Final = 4
-
-
-def count_flags(peers: Peers) -> int:
-    """Return the number of criteria that these peers send. Earlier releases lack the last ones, and always apply them."""
-    return len(_FLAGS) if peers.support(WireFeature.IMPLIED_COUNTS_FLAG) else _FLAGS_BEFORE_0_6
+FLAG_COUNT: Final = len(_FLAGS)
+"""The length of :meth:`Criteria.to_flags`."""
 
 
 @final
@@ -239,11 +234,11 @@ class Criteria:
         """Return whether a table without a small cell hides its zeros, given whether all of them are inner zeros."""
         return self.hide_empty_cells and (self.hide_inner_zeros or not are_inner)
 
-    def to_flags(self, *, peers: Peers = UNKNOWN_PEERS) -> Array:
+    def to_flags(self) -> Array:
         """Return the criteria other than ``min_rows`` as a vector of zeros and ones, which sites can add up."""
-        return np.array([getattr(self, name) for name in _FLAGS[: count_flags(peers)]], np.float64)
+        return np.array([getattr(self, name) for name in _FLAGS], np.float64)
 
     def with_flags(self, total: Array) -> Criteria:
         """Return the criteria that any site asked for, given the sum of their :meth:`to_flags`."""
-        requested = {name: bool(count > 0.5) for name, count in zip(_FLAGS[: len(total)], total, strict=True)}
+        requested = {name: bool(count > 0.5) for name, count in zip(_FLAGS, total, strict=True)}
         return replace(self, **requested)

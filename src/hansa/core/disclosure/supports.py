@@ -20,7 +20,6 @@ from typing import NamedTuple, Protocol, TypeAlias, TypeVar, final
 import numpy as np
 
 from hansa.core.disclosure import tallies
-from hansa.core.disclosure.former_fields import FormerSupportFields
 from hansa.core.disclosure.rules import Criteria
 from hansa.core.disclosure.suppression import (
     Margins,
@@ -30,7 +29,6 @@ from hansa.core.disclosure.suppression import (
     thin_steps,
 )
 from hansa.core.tensor import Array
-from hansa.core.wire_features import WireFeature
 from hansa.errors import RunError
 
 Sums: TypeAlias = Mapping[str, Array]
@@ -104,7 +102,7 @@ class SingledOut(DisclosureError):
 
 
 @dataclass(frozen=True)
-class Support[Source: RowSource](FormerSupportFields):
+class Support[Source: RowSource]:
     """The base of supports.
 
     Args:
@@ -117,8 +115,6 @@ class Support[Source: RowSource](FormerSupportFields):
         is_local_if_strict: the same, but only at a site with the rule ``check_implied_counts``.
         tally_key: equals that of an earlier support of this name only if both have the same tally on the same rows, so
             that a site may reuse it; None if it may not.
-        wire_feature: the feature with which Hansa added it to one of its queries; None if every machine declares it. A
-            secure sum omits it if a machine lacks that feature.
     """
 
     name: str
@@ -129,7 +125,6 @@ class Support[Source: RowSource](FormerSupportFields):
     is_local: bool = False
     is_local_if_strict: bool = False
     tally_key: object = None
-    wire_feature: WireFeature | None = None
 
     @property
     def tally_shape(self) -> tuple[int, ...]:

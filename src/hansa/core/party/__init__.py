@@ -12,7 +12,6 @@ from hansa.core.party.interface import accepts as accepts
 from hansa.core.party.interface import broadcast as broadcast
 from hansa.core.party.interface import format_kinds as format_kinds
 from hansa.core.party.interface import format_senders as format_senders
-from hansa.core.party.interface import get_peers
 from hansa.core.party.interface import get_secure_sum_emulation as get_secure_sum_emulation
 from hansa.core.party.interface import is_due as is_due
 from hansa.core.party.keys import fit_key as fit_key
@@ -39,7 +38,6 @@ __all__ = [
     "format_kinds",
     "format_senders",
     "get_initial_model",
-    "get_peers",
     "get_secure_sum_emulation",
     "is_due",
     "public_rng",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar, final, overload
+from typing import Any, Literal, Protocol, TypeAlias, TypeVar, final, overload
 
 from hansa.core.examples import Shard
 from hansa.core.message import Message
@@ -13,9 +13,7 @@ from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
 from hansa.core.party.intake import DeviceIntake
 from hansa.core.rng import Key
-from hansa.core.services import Service
 from hansa.core.tensor import Array
-from hansa.core.wire_features import Peers
 
 M = TypeVar("M", bound=Message)
 N = TypeVar("N", bound=Message)
@@ -120,16 +118,6 @@ class Party(ABC):
         return {}
 
     @property
-    def outdated_nodes(self) -> tuple[str, ...]:
-        """The run's nodes that are known to speak only wire protocol 1, as Hansa 0.2.0 does. Only the hub knows them."""
-        return ()
-
-    @property
-    def wire_peers(self) -> Peers:
-        """What all other machines of the run are known to support. Programs read it with :func:`get_peers`."""
-        return Peers()
-
-    @property
     def device_intake(self) -> DeviceIntake | None:
         """A deployed gateway's access to its devices; None for any other party, and in a simulation."""
         return None
@@ -138,14 +126,6 @@ class Party(ABC):
     def secure_sum_emulation(self) -> SecureSumEmulation | None:
         """How this run emulates secure sums; None if it runs the real protocols, as every deployment does."""
         return None
-
-    @property
-    def replays_computation(self) -> bool:
-        """Whether a deployed program is recovering, and the next result in its journal is that of :meth:`compute`.
-
-        A program that has gained a step since an earlier release can tell by this that it is replaying that release's journal.
-        """
-        return False
 
     def has_lost_messages_since(self, agreement: bytes) -> bool:
         """Return whether the run was stopped after a state was saved under ``agreement``, losing its messages in flight."""
@@ -295,15 +275,6 @@ class Party(ABC):
         Raises:
             IdentityError: the signature is invalid, or the public key of ``party`` is unknown.
         """
-
-
-ADAPT_PEERS: Final[Service[Callable[[object], Peers]]] = Service("hansa._compat.wire.parties")
-"""Reads the flags by which a user's party described its peers in earlier releases."""
-
-
-def get_peers(me: Party) -> Peers:
-    """Return :attr:`Party.wire_peers`, also for a user's party or stand-in that was written for an earlier release."""
-    return ADAPT_PEERS.load()(me)
 
 
 def get_secure_sum_emulation(me: Party) -> SecureSumEmulation | None:

@@ -28,9 +28,8 @@ from hansa.core.learner import Learner, TreeLearner
 from hansa.core.message import Message, wire_size
 from hansa.core.model.bends import SupportsBends, add_bends
 from hansa.core.params import Layout, Params
-from hansa.core.party.interface import Party, get_peers
+from hansa.core.party.interface import Party
 from hansa.core.rng import Key
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError
 
 
@@ -80,13 +79,6 @@ def get_initial_model(me: Party, learner: Learner, rng: Key, example: Examples) 
         model = apply_inputs(me.name, me.inputs, learner, learner.init(rng, example))
 
     model = add_bends(learner, model, me.data.bends)
-    if model.layout.bends and not get_peers(me).support(WireFeature.BENDS):
-        raise ConfigError("[inputs] names a model with bends, which needs Hansa 0.8.0 on every machine of the run")
-
-    # An earlier release would take the codes of these tensors for their values.
-    if not get_peers(me).support(WireFeature.ENCODED_BUFFERS):
-        model = omit_buffers(model, model.layout.encoded)
-
     require_fits(me, model)
     return model
 

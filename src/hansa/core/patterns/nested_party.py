@@ -11,11 +11,10 @@ from msgspec.structs import replace
 from hansa.core.message import Message
 from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
-from hansa.core.party import Party, SecureSumEmulation, Senders, get_peers, get_secure_sum_emulation
+from hansa.core.party import Party, SecureSumEmulation, Senders, get_secure_sum_emulation
 from hansa.core.protocol import GONE, OBSERVER, Withdraw
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
-from hansa.core.wire_features import Peers, WireFeature
 
 R = TypeVar("R")
 
@@ -73,11 +72,6 @@ class NestedParty(Party):
     @property
     def max_message_bytes(self) -> int:
         return self._outer.max_message_bytes
-
-    @property
-    def wire_peers(self) -> Peers:
-        # Nested programs came with drivers, so every machine of such a run has at least their version.
-        return Peers(max(get_peers(self._outer).protocol, WireFeature.DRIVERS.protocol))
 
     @property
     def keeps_session_keys(self) -> bool:

@@ -5,9 +5,7 @@ from __future__ import annotations
 from hansa.aggregation.statistics.exact_sum import make_summation
 from hansa.analytics.disclosure.near_sums import add_to_path
 from hansa.analytics.query import Answer
-from hansa.core.party import get_peers
 from hansa.core.patterns.nested_party import NestedParty
-from hansa.core.wire_features import WireFeature
 from hansa.driver.coordinator import Coordinator
 from hansa.driver.messages import pack_memory
 from hansa.errors import ConfigError, nearest
@@ -23,7 +21,7 @@ async def query(coordinator: Coordinator, name: str) -> Answer:
 
     if name not in coordinator.state.answers:
         analysis = limits.analyses[name]
-        numbers = limits.query_numbers[name, get_peers(coordinator.me).support(WireFeature.CHECKER_EXCHANGES)]
+        numbers = limits.query_numbers[name]
         summation = make_summation(limits.aggregation, analysis.terms())
         me = NestedParty(coordinator.me, offset=numbers.start - 1)
 

@@ -26,7 +26,7 @@ from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines
 from hansa.horizontal.engine.local_training import assemble_model, make_client_round, personalize
 from hansa.horizontal.engine.party_state import PartyState, to_arrays
-from hansa.horizontal.engine.scoring import NO_SCORES, TYPED_MARK, send_evaluation
+from hansa.horizontal.engine.scoring import NO_SCORES
 from hansa.horizontal.engine.secure_scores import decline_sum, is_sum_request, require_offer, send_scores
 from hansa.learners.evaluation.metric_checks import check_metrics
 from hansa.learners.evaluation.metric_distribution import add_total_weight
@@ -60,7 +60,7 @@ async def finish_script(
 
     async def answer(ending: Ending | None) -> None:
         if reports:
-            await send_evaluation(me, server, task, replaced(make_empty_evaluation(task.round), ending=ending))
+            await me.send(server, replaced(make_empty_evaluation(task.round), ending=ending))
         else:
             await me.send(server, Withdraw(task.round, NO_SCORES))
 
@@ -158,10 +158,7 @@ async def _measure_model(
 ) -> tuple[Params, dict[str, float], int]:
     """Return the model that this client uses, its unchecked metrics, and their number of examples."""
     slots = to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
-
-    # The mark only chooses the kind of answer, and is no part of the algorithm's broadcast state.
-    shared = {name: tensor for name, tensor in task.shared.items() if name != TYPED_MARK}
-    local = make_client_round(me, task.round, task.params, to_arrays(shared), slots)
+    local = make_client_round(me, task.round, task.params, to_arrays(task.shared), slots)
 
     metrics: dict[str, float] = {}
     examples = 0

@@ -58,7 +58,6 @@ from hansa.horizontal.engine.scoring import EvaluateTask as EvaluateTask  # noqa
 from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
 from hansa.learners.evaluation.metric_distribution import pool_sums
 from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
-from hansa.learners.evaluation.site_evaluation import Scores as Scores  # noqa: PLC0414 - also imported from here
 from hansa.learners.metric_direction import DIRECTION_TOPIC
 from hansa.learners.metrics import Metric, own_metrics, split_count, values
 

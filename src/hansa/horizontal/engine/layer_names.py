@@ -1,8 +1,7 @@
 """Selection of a model's tensors, for algorithms with personal or frozen layers.
 
 The user's patterns decide, or else the learner's declaration in :attr:`~hansa.core.params.Layout.groups`. A layout omits
-a group that follows the convention of 0.2.0 (layers in forward order, PyTorch's names). Such models keep their wire
-format, and checkpoints of 0.2.0 keep their personal layers.
+a group that follows the convention: layers in forward order, with PyTorch's names.
 """
 
 from __future__ import annotations
@@ -18,7 +17,6 @@ from hansa.core.examples import Examples
 from hansa.core.learner import Learner
 from hansa.core.model.layers import LayerGroup, SupportsLayers
 from hansa.core.params import Layout, Params
-from hansa.core.party import Party
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation
 from hansa.errors import ConfigError
@@ -44,23 +42,6 @@ def declare_groups(learner: Learner, params: Params, example: Examples, groups: 
     if declared == layout.groups:
         return params
     return Params(params.flat, replace(layout, groups=declared))
-
-
-def require_group_support(me: Party, layout: Layout) -> None:
-    """Check that every node can decode ``layout``. The plan alone does not tell whether the model needs groups.
-
-    Raises:
-        ConfigError: it has groups, and a node runs Hansa 0.2.0, which would choose other tensors.
-    """
-    if not layout.groups or not me.outdated_nodes:
-        return
-
-    nodes = ", ".join(me.outdated_nodes)
-    remedy = ", or set the protocol's head to the names of its tensors" if set(layout.groups) == {"head"} else ""
-    raise ConfigError(
-        f"Hansa 0.2.0 on {nodes} cannot identify this model's {' and '.join(layout.groups)} layers, which do not"
-        f" follow its naming convention; upgrade {nodes} to Hansa 0.3.0{remedy}"
-    )
 
 
 def list_stage_groups(aggregation: Aggregation[Any, Any]) -> list[LayerGroup]:

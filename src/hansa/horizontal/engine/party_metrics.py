@@ -21,18 +21,17 @@ from typing import Any, Final, NamedTuple, final
 
 from hansa.core.assessment import Source
 from hansa.core.metric_names import MetricName, strip_split
-from hansa.core.party import Party, get_peers
+from hansa.core.party import Party
 from hansa.core.protocol import Aggregation
-from hansa.core.wire_features import WireFeature
 from hansa.errors import QuorumNotReached
 from hansa.horizontal.engine.deflated_tasks import deflate
 from hansa.horizontal.engine.local_baselines import compute_win_rates
 from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE, EvaluateTask, request_evaluations
 from hansa.horizontal.engine.secure_scores import (
+    can_sum_scores,
     dismiss,
     offer_sum,
     request_values,
-    run_sums_scores,
     sum_scores,
     sum_totals,
 )
@@ -50,9 +49,7 @@ from hansa.learners.evaluation.site_metrics import (
 )
 from hansa.learners.metrics import Metric
 
-_OPEN_NOTE: Final = (
-    "the server saw each site's metrics, because their sum needs secure_sum at the hub, and 0.5.0 on every machine"
-)
+_OPEN_NOTE: Final = "the server saw each site's metrics, because their sum needs secure_sum at the hub"
 
 
 @final
@@ -137,7 +134,7 @@ async def evaluate_parties(
     """
     secure_sum = _choose_secure_sum(me, aggregation)
     request = task if secure_sum is None else offer_sum(task, seconds)
-    if deflates and get_peers(me).support(WireFeature.SCORE_TOTALS):
+    if deflates:
         request = deflate(request)
 
     groups: dict[Source, Sequence[str]] = {"parties": trained, "unseen": unseen}
@@ -171,7 +168,7 @@ def _choose_secure_sum(me: Party, aggregation: Aggregation[Any, Any] | None) -> 
     # Peers are unchecked in a simulation without a node's rules, where every party's results are open anyway.
     if aggregation is None or me.data.has_unchecked_peers:
         return None
-    return aggregation if run_sums_scores(me, aggregation) else None
+    return aggregation if can_sum_scores(aggregation) else None
 
 
 def _select_group(reports: Reports, group: Sequence[str]) -> Reports:

@@ -15,8 +15,8 @@ If the protocol demands a minimum of people behind each total, a further sum com
 classes, from which the server chooses the bands of the real ones; see :mod:`hansa.learners.evaluation.score_bands`.
 The evaluation of a finished model has messages of its own for steps 1 and 2, and then makes the same two sums.
 
-A server makes no offer in a run with a machine of 0.4.0. In any other run, a site with an output checker refuses a task
-without one. The sites trust the server to sum totals only over enough sites, and to apply their ``min_rows`` to the result.
+A site with an output checker refuses a task without an offer.
+The sites trust the server to sum totals only over enough sites, and to apply their ``min_rows`` to the result.
 """
 
 from __future__ import annotations
@@ -35,14 +35,13 @@ from hansa.aggregation.statistics.exact_sum import ExactSum, make_summation
 from hansa.core.assessment import Source
 from hansa.core.capabilities import get_stage_facts
 from hansa.core.params import Params
-from hansa.core.party import Party, broadcast, get_peers
+from hansa.core.party import Party, broadcast
 from hansa.core.pipeline import stages
 from hansa.core.protocol import NOTHING, Aggregation, Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
-from hansa.core.wire_features import WireFeature
 from hansa.errors import DeadlineExpired, MessageRefused, QuorumNotReached
-from hansa.horizontal.engine.scoring import NO_SCORES, EvaluateTask, request_evaluations, send_evaluation
+from hansa.horizontal.engine.scoring import NO_SCORES, EvaluateTask, request_evaluations
 from hansa.learners.evaluation.metric_checks import hide_values
 from hansa.learners.evaluation.outlier_counts import OutlierCounts, count_own_outliers
 from hansa.learners.evaluation.pooled_totals import (
@@ -93,30 +92,22 @@ def can_sum_scores(aggregation: Aggregation[Any, Any]) -> bool:
     return any(isinstance(stage, SecureSum) for stage in stages(aggregation))
 
 
-def run_sums_scores(me: Party, aggregation: Aggregation[Any, Any]) -> bool:
-    """Return whether this run can add up its metrics securely. The server and each site find that out by themselves."""
-    return get_peers(me).support(WireFeature.SUMMED_METRICS) and can_sum_scores(aggregation)
-
-
 def offer_sum(task: EvaluateTask, seconds: float) -> EvaluateTask:
     """Return the task with an offer to sum. ``seconds`` is the timeout of the evaluation, and again of a sum."""
     return replace(task, shared={**task.shared, _OFFER: Tensor(np.array([seconds], np.float64))})
 
 
 async def require_offer(me: Party, server: str, task: EvaluateTask, aggregation: Aggregation[Any, Any]) -> None:
-    """Refuse a task that asks a checked site for its own metrics, in a run that began with their secure sum.
+    """Refuse a task that asks a checked site for its own metrics, although the plan sums them securely.
 
     Raises:
         MessageRefused: the task has no offer to sum.
     """
-    if _OFFER in task.shared or me.data.output_checker is None or not run_sums_scores(me, aggregation):
+    if _OFFER in task.shared or me.data.output_checker is None or not can_sum_scores(aggregation):
         return
 
     await me.send(server, Withdraw(task.round, NO_SCORES))
-    raise MessageRefused(
-        "the server asks for this site's metrics outside the secure sum, although every machine of the run has that"
-        " sum; upgrade the hub"
-    )
+    raise MessageRefused("the server asks for this site's metrics outside the plan's secure sum")
 
 
 def is_sum_request(task: EvaluateTask) -> bool:
@@ -167,12 +158,7 @@ class _Request:
         return _Request(**json.loads(task.shared[_REQUEST].array.tobytes()))
 
     def to_task(self, number: int, packing: Packing | None = None, bands: ScoreBands | None = None) -> EvaluateTask:
-        fields = dict(vars(self))
-        for name in ("counts_outliers", "hides_classes", "rank_sums", "has_matrix", "omits_within_sites", "row_counts"):
-            if not fields[name]:  # earlier releases reject these fields
-                del fields[name]
-
-        shared = {_REQUEST: Tensor(np.frombuffer(json.dumps(fields).encode(), np.uint8))}
+        shared = {_REQUEST: Tensor(np.frombuffer(json.dumps(vars(self)).encode(), np.uint8))}
         if packing is not None:
             shared[_PACKING] = Tensor(np.frombuffer(msgspec.json.encode(packing), np.uint8))
         if bands is not None:
@@ -219,14 +205,14 @@ async def send_scores(
 ) -> None:
     """Run a site's side: send its evaluation and totals, or hold them for the sum that the task offers."""
     if _OFFER not in task.shared:
-        await send_evaluation(me, server, task, add_open_totals(evaluation, totals))
+        await me.send(server, add_open_totals(evaluation, totals))
         return
 
     outline = evaluation.outline()
     if totals is not None:
         offer, _ = totals.release(is_summed=True)
         outline = replace(outline, offer=offer)
-    await send_evaluation(me, server, task, outline, is_outline=True)
+    await me.send(server, outline)
 
     seconds = task.shared[_OFFER].array.item()
     has_contributed = False
@@ -254,7 +240,7 @@ async def send_scores(
 
     if request.is_open and not evaluation.is_pooled_only:
         answer = evaluation if has_contributed else add_open_totals(evaluation, totals)
-        await send_evaluation(me, server, task, replace(answer, round=next_task.round))
+        await me.send(server, replace(answer, round=next_task.round))
 
 
 async def send_banded_totals(
@@ -307,7 +293,7 @@ async def _contribute(
             # A finished model's evaluation has no metrics outside the sum, so its small sites always join.
             if totals is not None and (row_counts or _may_join(offer, sums_metrics=bool(request.names))):
                 if site.min_people:
-                    totals, rank_sums = _protect_totals(totals, task, request, _has_current_bands(me))
+                    totals, rank_sums = _protect_totals(totals, task, request)
                 packed = packing.pack(match_weights(totals, packing.layout))
                 report |= site.means  # the loss then describes the same rows as the totals
 
@@ -327,27 +313,20 @@ async def _contribute(
         raise
 
 
-def _has_current_bands(me: Party) -> bool:
-    """Return whether all machines keep the weights out of the first sum, and can omit the score within sites."""
-    return get_peers(me).support(WireFeature.BANDED_EVALUATION)
-
-
-def _protect_totals(
-    totals: ScoreTotals, task: EvaluateTask, request: _Request, hides_weights: bool
-) -> tuple[ScoreTotals, Array]:
+def _protect_totals(totals: ScoreTotals, task: EvaluateTask, request: _Request) -> tuple[ScoreTotals, Array]:
     """Return a site's totals without their classes, or else in the server's bands, with their sums of rank offsets.
 
     Raises:
         MessageRefused: the server asks for neither.
     """
     if request.hides_classes:
-        return hide_classes(totals, hides_weights=hides_weights), np.zeros(0)
+        return hide_classes(totals, hides_weights=True), np.zeros(0)
     if _DESTINATIONS not in task.shared:
         raise MessageRefused("the server asks for the classes of single scores, although the plan sums them in bands")
 
     destinations = task.shared[_DESTINATIONS].array
     bands = ScoreBands(destinations, task.shared[_RANK_OFFSETS].array, request.has_matrix, request.omits_within_sites)
-    return bands.apply(totals, hides_weights=hides_weights)
+    return bands.apply(totals, hides_weights=True)
 
 
 def _may_join(offer: Offer, *, sums_metrics: bool) -> bool:
@@ -405,7 +384,7 @@ async def sum_scores(
     Raises:
         QuorumNotReached: too few of them took part.
     """
-    offers = _select_summable(me, sites, reports, sums_metrics=True)
+    offers = _select_summable(reports, sums_metrics=True)
     reports = dict(reports)
     for site, offer in offers.items():
         reports[site] = _add_offered_means(reports[site], offer)
@@ -422,7 +401,7 @@ async def sum_scores(
         await dismiss(me, sites, round)
         raise QuorumNotReached(f"their secure sum needs {min_sites} parties, and {len(sites)} evaluated")
 
-    counts_outliers = source == "parties" and get_peers(me).support(WireFeature.TYPED_EVALUATIONS)
+    counts_outliers = source == "parties"
     request = _Request(names, len(sites), is_unweighted(reports), counts_outliers=counts_outliers)
     terms, covered, scores = await _collect(
         aggregation, me, sites, reports, offers, request, round, seconds, source, min_people
@@ -468,7 +447,7 @@ async def sum_totals(
     min_people: int = 0,
 ) -> PooledScores | None:
     """Sum only the totals of consenting sites, which then wait on. Arguments and errors are as for :func:`sum_scores`."""
-    offers = _select_summable(me, sites, reports, sums_metrics=False)
+    offers = _select_summable(reports, sums_metrics=False)
     if not offers or len(sites) < _count_needed(aggregation):
         return None
 
@@ -523,12 +502,8 @@ def _count_needed(aggregation: Aggregation[Any, Any]) -> int:
     return max(get_stage_facts(stage).min_parties for stage in stages(aggregation))
 
 
-def _select_summable(me: Party, sites: Sequence[str], reports: Reports, *, sums_metrics: bool) -> dict[str, Offer]:
-    """Return the offers whose totals are to be summed; none if the sum cannot be made, or would expose a site."""
-    # A site without test rows adds zeros, but makes no offer that would show its release.
-    if len(reports) < len(sites) and not get_peers(me).support(WireFeature.SCORE_TOTALS):
-        return {}
-
+def _select_summable(reports: Reports, *, sums_metrics: bool) -> dict[str, Offer]:
+    """Return the offers whose totals are to be summed; none if the sum would expose a site."""
     offers = select_offers(reports)
     joining = {site: offer for site, offer in offers.items() if _may_join(offer, sums_metrics=sums_metrics)}
     return joining if hides_each_site(joining.values()) else {}
@@ -585,7 +560,7 @@ async def _run_sums(
             request,
             rank_sums=len(bands.destinations),
             has_matrix=bands.has_matrix,
-            omits_within_sites=bands.omits_within_sites and _has_current_bands(me),
+            omits_within_sites=bands.omits_within_sites,
         )
 
     task = request.to_task(_FIRST_NUMBER + round, packing, bands)
@@ -597,7 +572,7 @@ async def _run_sums(
 
     totals = packing.unpack(packed)
     if bands is not None:
-        add_rank_correction(totals, rank_sums, hides_weights=_has_current_bands(me))
+        add_rank_correction(totals, rank_sums, hides_weights=True)
     return terms, totals, contributors
 
 

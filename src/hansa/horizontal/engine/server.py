@@ -86,7 +86,7 @@ from hansa.horizontal.engine.equal_steps import note_unequal_steps
 from hansa.horizontal.engine.evaluation import Evaluation, check_stop, make_best_model_getter, report
 from hansa.horizontal.engine.extra_tensors import check_extras, list_contribution_kinds, size_extras
 from hansa.horizontal.engine.hook_guards import guard_hooks, guard_work
-from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups, require_group_support, select_head
+from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups, select_head
 from hansa.horizontal.engine.local_settings import select_restated
 from hansa.horizontal.engine.local_training import add_local_tensors
 from hansa.horizontal.engine.model_consistency import make_origin
@@ -95,8 +95,8 @@ from hansa.horizontal.engine.output_model import switch_to_iterate, switch_to_ou
 from hansa.horizontal.engine.refit import DIFFERENCING, add_refit, add_refit_rounds, explain_no_refit
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
 from hansa.horizontal.engine.sampling import Fixed, Sampling, Uniform, Weighted
-from hansa.horizontal.engine.scoring import EVALUATIONS
 from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 from hansa.privacy import spent
 from hansa.privacy.noise_to_signal import describe_excess_noise
 
@@ -492,7 +492,7 @@ class Synchronous(ValuesClients):
             return add_valuation(self, learner, aggregation, Synchronous.roles)
 
         algorithm = self._prepare_algorithm(learner, aggregation)
-        scores = EVALUATIONS if self.allowance is None else ()  # under a privacy budget, clients send no metrics
+        scores = (SiteEvaluation,) if self.allowance is None else ()  # under a privacy budget, clients send no metrics
         noise_warning = describe_excess_noise(stages(aggregation), self.cohort)
 
         async def server(me: Party) -> Params:
@@ -942,7 +942,6 @@ def _init_state(
         params = omit_buffers(params, params.layout.encoded)
 
     params = declare_groups(learner, params, me.data.test, [*algorithm.groups, *list_stage_groups(aggregation)])
-    require_group_support(me, params.layout)
     algorithm.frozen_layers(params.layout)  # a selection that does not fit the model fails here, not at every client
     size_extras(algorithm, params.layout)  # and so does an invalid shape
     slots = roster_change.init_slots(algorithm, params)

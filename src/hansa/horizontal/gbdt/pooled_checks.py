@@ -14,15 +14,12 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from hansa._compat.wire.evaluations import read_tree_rules, write_tree_rules
 from hansa.core.disclosure.microaggregation import group_cells
-from hansa.core.party import Party, get_peers
+from hansa.core.party import Party
 from hansa.core.protocol import Numbered
 from hansa.core.round_notes import MERGED_BINS, CodedText, Topic, TreesChanged
 from hansa.core.tensor import Array, Tensor
-from hansa.core.wire_features import WireFeature
 from hansa.errors import DeadlineExpired
-from hansa.horizontal.engine.evaluation import Scores
 from hansa.learners.boosting.grower import Tree
 
 CHECKS_KEY: Final = "setup/checks"
@@ -30,7 +27,7 @@ CHECKS_KEY: Final = "setup/checks"
 
 
 class TreeRules(Numbered, frozen=True):
-    """A client's notice of its rules, always for round 0; from protocol 6 on.
+    """A client's notice of its rules, always for round 0.
 
     Args:
         min_rows: the minimum number of rows in a bin or a tree.
@@ -90,10 +87,7 @@ def note_changes(changes: Mapping[str, str]) -> dict[str, str]:
 
 async def send_notice(me: Party, server: str, min_rows: int, is_altered: bool) -> None:
     """Tell the server a client's rules."""
-    if get_peers(me).support(WireFeature.TYPED_EVALUATIONS):
-        await me.send(server, TreeRules(0, min_rows, is_altered))
-    else:
-        await me.send(server, write_tree_rules(min_rows, is_altered))
+    await me.send(server, TreeRules(0, min_rows, is_altered))
 
 
 async def receive_notices(me: Party) -> PooledChecks:
@@ -102,12 +96,9 @@ async def receive_notices(me: Party) -> PooledChecks:
     altering: set[str] = set()
     while True:
         try:
-            sender, notice = await me.recv((TreeRules, Scores), within=0.0, until=0)
+            sender, notice = await me.recv(TreeRules, within=0.0, until=0)
         except DeadlineExpired:
             return PooledChecks(min_rows, len(altering))
-
-        if isinstance(notice, Scores):
-            notice = TreeRules(0, *read_tree_rules(notice))
 
         if notice.min_rows < 2**53:  # the checkpoint stores it as a float
             min_rows = max(min_rows, notice.min_rows)

@@ -56,7 +56,6 @@ from hansa.horizontal.engine.evaluation import (
 from hansa.horizontal.engine.local_baselines import restrict_to_trees, share_additive_start
 from hansa.horizontal.engine.noised_evaluation import SKIPPED_LAST_ROUND, NoisedEvaluator
 from hansa.horizontal.engine.refit import DIFFERENCING, add_refit, add_refit_rounds, explain_no_refit
-from hansa.horizontal.engine.scoring import EVALUATIONS
 from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
 from hansa.horizontal.gbdt import compact, single_answers
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, gather_trees
@@ -84,6 +83,7 @@ from hansa.learners.boosting.covers import estimate_cover
 from hansa.learners.boosting.encoding import append_trees, encode_trees, encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.evaluation.pooled_totals import NEED_EXACT_ORDER
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, plus the assumptions of the plan's aggregation.",
@@ -595,7 +595,7 @@ class FederatedGBDT(ValuesClients):
                 )
 
         requests = self._list_requests(native_learner)
-        answers: tuple[type[Message], ...] = (*aggregation.messages, Withdraw, *EVALUATIONS)
+        answers: tuple[type[Message], ...] = (*aggregation.messages, Withdraw, SiteEvaluation)
         if noise is None:
             answers += (TreeRules,)
         if self.apart:

@@ -44,12 +44,12 @@ from hansa.horizontal.engine.client import TrainTask, answers_once, make_client_
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation, check_stop, make_best_model_getter
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
-from hansa.horizontal.engine.scoring import EVALUATIONS
 from hansa.horizontal.engine.secure_scores import can_sum_scores
 from hansa.horizontal.engine.server import serve
 from hansa.horizontal.hierarchical.edge_tree import SERVER, EdgeTree, build_balanced_tree, build_named_tree
 from hansa.horizontal.hierarchical.latency import add_latency_probing, assign_edges, describe_regions, gather_links
 from hansa.horizontal.optimization.fedavg import FedAvg
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. A leaf edge sees what the plan's aggregation reveals about its region: with ``secure_sum``,"
@@ -390,7 +390,7 @@ class Hierarchical(Protocol):
 
         # The runtime withdraws an absent client from the server's evaluation.
         server_receives = dict(from_children(SERVER))
-        server_receives |= sent_by("client", kinds=EVALUATIONS)
+        server_receives |= sent_by("client", kinds=(SiteEvaluation,))
         server_receives[Withdraw] = (*server_receives[Withdraw], "client")
         if can_sum_scores(aggregation):
             server_receives = {**sent_by("client", kinds=aggregation.messages), **server_receives}

@@ -46,18 +46,13 @@ def predict_rows(model: Model, shard: Shard, is_held_out: bool) -> tuple[ScoreLa
     return layout, examples, scores
 
 
-def sum_site_scores(
-    model: Model, other: Model | None, shard: Shard, is_held_out: bool, within_sites: bool
-) -> ScoreTotals:
+def sum_site_scores(model: Model, other: Model | None, shard: Shard, is_held_out: bool) -> ScoreTotals:
     """Return a model's totals on a site's test rows, and unless ``is_held_out`` also on its training rows.
 
     With ``other``, whose rows are ``shard.for_other_model``, the totals have the difference between the two.
     """
     layout, examples, scores = predict_rows(model, shard, is_held_out)
-    if other is not None:
-        layout = layout.with_difference()
-    elif within_sites:
-        layout = layout.with_within_sites()
+    layout = layout.with_within_sites() if other is None else layout.with_difference()
 
     # A site without test rows has scored the others only to learn the layout.
     if is_held_out and not len(shard.test):

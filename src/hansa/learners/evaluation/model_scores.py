@@ -35,16 +35,14 @@ class _CachesScores(Protocol):
     def predict_evaluated(self, params: Params, data: Examples) -> Array: ...
 
 
-def score_model(learner: object, params: Params, examples: Examples, within_sites: bool = False) -> ScoreTotals | None:
+def score_model(learner: object, params: Params, examples: Examples) -> ScoreTotals | None:
     """Return the totals of a model on some examples; None if :func:`predict_scores` has no scores."""
     scored = predict_scores(learner, params, examples)
     if scored is None:
         return None
 
     layout, scores = scored
-    if within_sites:
-        layout = layout.with_within_sites()
-    return sum_scores(layout, examples.y, scores, examples.weights, examples.persons)
+    return sum_scores(layout.with_within_sites(), examples.y, scores, examples.weights, examples.persons)
 
 
 def predict_scores(learner: object, params: Params, examples: Examples) -> tuple[ScoreLayout, Array] | None:

@@ -60,22 +60,8 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return self.max_rows in ROW_BOUNDS and has_known_metrics and 0 <= self.min_rows < 2**31
 
 
-class Scores(Numbered, frozen=True):
-    """A client's metrics on its test set, with the sufficient statistics of those that have any (``f1:0``, ...).
-
-    A client sends this to a server that does not ask for a :class:`SiteEvaluation`, such as a user's own.
-    """
-
-    tag = "hansa.scores/1"
-    discloses = "one party's metrics and counts on its own test examples"
-    content_kind = "test metrics"
-
-    metrics: Released
-    examples: int
-
-
-class SiteEvaluation(Scores, frozen=True, kw_only=True, omit_defaults=True):
-    """A site's evaluation of a model on its test set; from protocol 6 on.
+class SiteEvaluation(Numbered, frozen=True, omit_defaults=True):
+    """A site's evaluation of a model on its test set.
 
     Args:
         round: the round after which the model was evaluated.
@@ -94,7 +80,11 @@ class SiteEvaluation(Scores, frozen=True, kw_only=True, omit_defaults=True):
     """
 
     tag = "hansa.site-evaluation/1"
+    discloses = "one party's metrics and counts on its own test examples"
+    content_kind = "test metrics"
 
+    metrics: Released
+    examples: int
     sums: dict[str, list[float]] = {}
     total_weight: float | None = None
     is_uncounted: bool = False

@@ -2,7 +2,7 @@
 
 A site that pools its scores describes its totals in an :class:`Offer`, which is part of its evaluation. The totals
 go into a secure sum as they are, unless the node has ``scope = "site"``. There, and wherever the server reads them, they
-are first coarsened or withheld. A server of 0.5.0 ignores both, and averages the sites' own AUCs.
+are first coarsened or withheld.
 """
 
 from __future__ import annotations
@@ -20,8 +20,7 @@ from hansa.core.capabilities import get_learner_facts
 from hansa.core.disclosure import OutputChecker
 from hansa.core.learner import Learner, uses_dp_sgd
 from hansa.core.params import Params
-from hansa.core.party import Party, get_peers
-from hansa.core.wire_features import WireFeature
+from hansa.core.party import Party
 from hansa.learners.evaluation.coarse_totals import coarsen
 from hansa.learners.evaluation.metric_checks import (
     check_metrics,
@@ -101,14 +100,14 @@ async def measure_totals(
     is_listed = asks_for_totals(get_learner_facts(learner).metrics)
     if not ((is_listed or pools_scores) and values(metrics)):
         return None
-    if uses_dp_sgd(learner) or not get_peers(me).support(WireFeature.SUMMED_METRICS):
+    if uses_dp_sgd(learner):
         return None
 
     from hansa.learners.evaluation.model_scores import score_model  # many runs never score their rows
 
     test = me.data.test
     try:
-        totals = await me.compute(score_model, learner, model, test, get_peers(me).support(WireFeature.WITHIN_SITES))
+        totals = await me.compute(score_model, learner, model, test)
     except Exception:  # a user's model may evaluate although it cannot predict, and its metrics must not be lost
         return None
     if totals is None or not ((np.abs(totals.sums) < _MAX_SUM).all() and (totals.weighted < _MAX_WEIGHT).all()):

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, final
 
-from hansa._compat.wire.message_names import name_as_declared
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
@@ -253,7 +252,7 @@ class Network:
     ) -> list[float]:
         """Return the arrival times of a message sent now: none if it is lost, two if it is duplicated."""
         if self._has_only_message_faults:
-            is_affected = not self.faults.only or name_as_declared(kind.__name__, self.faults.only) in self.faults.only
+            is_affected = not self.faults.only or kind.__name__ in self.faults.only
             return self._inject_faults(now, sequence) if is_affected else [now]
 
         source = self.device(sender)
@@ -272,7 +271,7 @@ class Network:
                 return self._drop_message()
 
         times = [arrival]
-        is_affected = not faults.only or name_as_declared(kind.__name__, faults.only) in faults.only
+        is_affected = not faults.only or kind.__name__ in faults.only
         if is_affected and self._has_message_faults:
             times = self._inject_faults(arrival, sequence)
 

@@ -27,16 +27,13 @@ from hansa.config.schema import SHARED
 from hansa.core.examples import Examples, Shard
 from hansa.core.learner import Learner
 from hansa.core.message import Message
-from hansa.core.party import get_peers
 from hansa.core.patterns.nested_party import NestedParty
 from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role
 from hansa.core.protocol.coalitions import Coalitions
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError
 from hansa.incentives.retraining import Game, Retraining
 from hansa.vertical.engine.aligned_labels import randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment
-from hansa.vertical.engine.checkpoint import Resumable
 from hansa.vertical.engine.metrics import check_guest_metrics
 from hansa.vertical.engine.own_model import OwnFit, OwnModel
 from hansa.vertical.engine.own_rows import OwnRows
@@ -107,7 +104,7 @@ class _VerticalGame(Game):
             me.data = _blank_features(me.data)
 
         part = None
-        if members or _trains_empty_coalition(me):
+        if members:
             part = await self.roles[role].program(me)
 
         if role == self.judge and not members:
@@ -154,12 +151,6 @@ class _VerticalGame(Game):
     def prepare_final(self, me: NestedParty, shared: Any) -> None:
         if shared is not None:
             me.inputs = {**me.inputs, "alignment": shared}
-
-
-def _trains_empty_coalition(me: NestedParty) -> bool:
-    """Return whether a party of 0.5.0, or a journal that it wrote, expects the protocol to run without any host's features."""
-    is_under_way = isinstance(me.saved, Resumable) and me.saved.attempt == me.agreement
-    return is_under_way or not get_peers(me).support(WireFeature.GUEST_TRAINS_ALONE)
 
 
 async def _report_instead(me: NestedParty, own: OwnFit) -> None:

@@ -11,10 +11,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.core.message import Message
-from hansa.core.party import Party, get_peers
+from hansa.core.party import Party
 from hansa.core.protocol import Numbered, Withdraw
 from hansa.core.tensor import Array, Tensor
-from hansa.core.wire_features import WireFeature
 from hansa.errors import DataError, DeadlineExpired, MessageError, NonFinite
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.inference.batch import BATCH, ModelPart
@@ -198,7 +197,7 @@ class _Host:
                 return [Withdraw(query.round, "it no longer has a queried row")]
             response = ServedRows(query.round, Tensor(values), left, answered=len(rows))
 
-        if table.empty_columns and get_peers(self._me).support(WireFeature.EMPTY_COLUMN_NOTICES):
+        if table.empty_columns:
             response = replace(response, has_empty_column=True)
 
         if self._card is None:

@@ -28,12 +28,11 @@ from typing import Final, Literal
 
 import numpy as np
 
-from hansa.core.party import Party, get_peers
+from hansa.core.party import Party
 from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import OBSERVER, Progress
 from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Array, Tensor
-from hansa.core.wire_features import WireFeature
 from hansa.errors import MalformedMessage
 from hansa.vertical.engine.receive import expect
 from hansa.vertical.psi import ecdh
@@ -126,15 +125,14 @@ class RingParty:
 async def _negotiate_x25519(state: RingParty, n_ids: int) -> tuple[bool, tuple[str, Blinded] | None]:
     """Return whether all parties use X25519, and the first batch with its sender if one was received to find out.
 
-    A host offers X25519 to the guest by a batch without an owner, which 0.2.0 ignores, and then adopts the group of the
+    A host offers X25519 to the guest by a batch without an owner, and then adopts the group of the
     first batch that it receives. The guest starts with X25519 once all hosts have offered it. A party that does not
-    negotiate starts with ristretto255 at once, and its list makes the others follow along the ring. So does one
-    that began the run under 0.2.0, whose journal continues with the blinding of its list.
+    negotiate starts with ristretto255 at once, and its list makes the others follow along the ring.
     """
     me = state.me
     guest, *hosts = state.ring.names
     deadline = state.deadline
-    if n_ids <= X25519_THRESHOLD or me.replays_computation or not ecdh.supports_x25519():
+    if n_ids <= X25519_THRESHOLD or not ecdh.supports_x25519():
         return False, None
 
     if me.name != guest:
@@ -235,9 +233,7 @@ async def _blind_passing_lists(
 async def _report_progress(me: Party, owner: str, done: int, batches: int) -> None:
     """At the guest, tell the run's owner now and then how much of a long list it has blinded."""
     is_due = batches >= _LONG_LIST_BATCHES and done % _BATCHES_PER_REPORT == 0
-
-    # A run that began under an earlier release may have to replay a journal without these reports.
-    if is_due and me.name in me.roster["guest"] and get_peers(me).support(WireFeature.PSI_PROGRESS):
+    if is_due and me.name in me.roster["guest"]:
         share = f", {done / batches:.0%} done" if done else ""
         note = RoundNote("PSI", f"matching the IDs of {owner}{share}")
         await me.send(OBSERVER, add_notes(Progress(0, {}), [note]))

@@ -55,7 +55,6 @@ class AggregateExchange:
         self._keys: Mapping[str, str] = start["keys"]
         self._tried: list[tuple[Any, Any]] = []  # each strategy that has passed, with the kind of replies that it got
         self._is_total: dict[str, dict[str, bool]] = {"train": {}, "evaluate": {}}  # by message type and metric
-        self._may_have_older_parties = True
         self._notes: set[str] = set()
 
     def send(self, messages: Sequence[Any], timeout: float | None) -> list[Any]:
@@ -80,7 +79,6 @@ class AggregateExchange:
         # The parties have only named their metrics so far, because the strategy decides how each must be summed.
         pending = result.get("pending")
         if pending is not None:
-            self._may_have_older_parties = pending["may_have_older_parties"]
             totals = self._choose_totals(messages, instruction, pending["metrics"])
             result |= self._channel.call("sum_metrics", pending=pending, totals=totals)
         elif result["examples"]:
@@ -212,8 +210,8 @@ class AggregateExchange:
             result = FitRes(status, ndarrays_to_parameters(list(arrays.values())), count, restore_metrics(flat))
             return legacy.pack(FitRes, result)
 
-        # The name loss stands for the result's own field. Before 0.5.0, a party used it for the app's metric too.
-        metrics = {name: value for name, value in flat.items() if name != "loss" or self._may_have_older_parties}
+        # The name loss stands for the result's own field.
+        metrics = {name: value for name, value in flat.items() if name != "loss"}
         loss = float(flat.get("loss", "nan"))
         return legacy.pack(EvaluateRes, EvaluateRes(status, loss, count, restore_metrics(metrics)))
 

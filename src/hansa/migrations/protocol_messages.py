@@ -1,0 +1,163 @@
+"""The messages and states of protocols up to 0.8.0, when a run could have machines of several releases.
+
+- A query's state said which release all machines had, and the layout of its sums depended on that. Only the layout of 0.8.0
+  is still in use. A state of that release therefore gets today's layout number. Any other keeps its own, so that its query
+  starts again when the run is resumed.
+- A site's evaluation was one mapping up to 0.6.0, and later too if it had nothing but metrics. It is now always a
+  ``SiteEvaluation``, for which the server's request needs no mark.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from hansa.core.message import Frame, Message, decode, encode, fields_of, from_fields, open_fields, tag_in
+from hansa.errors import MalformedMessage
+
+if TYPE_CHECKING:
+    from hansa.simulation.engine.checkpoint import Standing
+
+_Fields: TypeAlias = dict[str, Any]
+
+_PROTOCOL_OF_0_8: Final = 7
+_PROTOCOL_ENTRY: Final = "@peers protocol"
+_PEERS_ENTRIES: Final = ("@parties have 0.5", _PROTOCOL_ENTRY)
+_EVALUATION_TAGS: Final = ("hansa.scores/1", "hansa.peer-scores/1", "hansa.examined/1")
+_EVALUATION_NAMES: Final = re.compile(r"\b(Scores|PeerScores|Examined|Measured)\b")
+
+
+def upgrade_message(frame: Frame) -> Frame:
+    """Return a stored message or state in today's form; the frame itself if it has that already.
+
+    Raises:
+        MessageError: the frame is invalid.
+    """
+    tag = tag_in(frame)
+    if tag not in _CONVERSIONS:
+        return frame
+
+    try:
+        message = _CONVERSIONS[tag](frame)
+    except (msgspec.MsgspecError, AttributeError, LookupError, TypeError, ValueError) as error:
+        raise MalformedMessage(f"{tag}: invalid stored frame: {error}") from None
+    return frame if message is None else encode(message)
+
+
+def upgrade_messages(content: memoryview) -> memoryview:
+    """Return a simulation's snapshot with today's messages, in its table and wherever it names their classes.
+
+    Raises:
+        MessageError: the snapshot is invalid.
+    """
+    from hansa.simulation.engine.checkpoint import LENGTH_PREFIX_BYTES, Snapshot
+
+    header_end = LENGTH_PREFIX_BYTES + int.from_bytes(content[:LENGTH_PREFIX_BYTES], "little")
+    stored = decode(content[LENGTH_PREFIX_BYTES:header_end], Snapshot)
+    stored_frames = [content[start:end] for start, end in pairwise(accumulate(stored.sizes, initial=header_end))]
+
+    # Before 0.5.0 a snapshot had no caches. A query's state of that time cannot be told from one under DP noise.
+    has_caches = bool(stored_frames) and tag_in(stored_frames[-1]) == "hansa.caches/1"
+    frames = [
+        upgrade_message(frame) if has_caches or tag_in(frame) != "hansa.inquiry/1" else frame for frame in stored_frames
+    ]
+
+    snapshot = replace(
+        stored,
+        sizes=[len(frame) for frame in frames],
+        standing=[_upgrade_program(program) for program in stored.standing],
+        traffic=_merge_evaluations(stored.traffic),
+    )
+    if snapshot == stored and all(new is old for new, old in zip(frames, stored_frames, strict=True)):
+        return content
+
+    header = encode(snapshot)
+    return memoryview(b"".join([len(header).to_bytes(LENGTH_PREFIX_BYTES, "little"), header, *frames]))
+
+
+def _upgrade_program(program: Standing) -> Standing:
+    """Return a running program without the sizes and names of former evaluations, which its replay would compare."""
+    from hansa.simulation.engine.journal import UNKNOWN_SEND
+
+    former_tags = tuple(tag.encode() for tag in _EVALUATION_TAGS)
+    sent = [UNKNOWN_SEND if outline.startswith(former_tags) else (to, outline) for to, outline in program.sent]
+    return replace(program, sent=sent, waits="" if _EVALUATION_NAMES.search(program.waits) else program.waits)
+
+
+def _merge_evaluations(traffic: Mapping[str, tuple[int, int]]) -> dict[str, tuple[int, int]]:
+    """Return the numbers of messages and bytes by today's classes."""
+    merged: dict[str, tuple[int, int]] = {}
+    for stored_name, (messages, nbytes) in traffic.items():
+        name = "SiteEvaluation" if _EVALUATION_NAMES.fullmatch(stored_name) else stored_name
+        earlier_messages, earlier_bytes = merged.get(name, (0, 0))
+        merged[name] = (earlier_messages + messages, earlier_bytes + nbytes)
+    return merged
+
+
+def _convert_evaluation(frame: Frame) -> Message | None:
+    from hansa.decentralized.buffered_scores import BufferedScores
+
+    # Up to 0.6.0, a boosting client sent its rules like this. They stay unreadable, so that no run resumes without them.
+    fields = fields_of(frame)
+    if "notice:min_rows" in fields["metrics"]:
+        return None
+    return from_fields(fields, BufferedScores).to_evaluation()
+
+
+def _convert_evaluate_task(frame: Frame) -> Message | None:
+    from hansa.horizontal.engine.scoring import EvaluateTask
+
+    task = decode(frame, EvaluateTask)
+    if "@typed" not in task.shared:
+        return None
+    return replace(task, shared={name: tensor for name, tensor in task.shared.items() if name != "@typed"})
+
+
+def _convert_inquiry(frame: Frame) -> Message | None:
+    from hansa.analytics.rounds.messages import Inquiry
+
+    inquiry = decode(frame, Inquiry)
+    state = inquiry.state
+
+    # Under DP noise, a state had neither the entries of the release nor the rules for spellings.
+    has_noise = "@spelling rules" not in state
+    is_of_0_8 = _PROTOCOL_ENTRY in state and int(state[_PROTOCOL_ENTRY].array) == _PROTOCOL_OF_0_8
+    if inquiry.layout != 2 or not (has_noise or is_of_0_8):
+        return None
+    return replace(inquiry, state=_without_release(state), layout=3)
+
+
+def _convert_compound_checkpoint(frame: Frame) -> Message | None:
+    from hansa.analytics.scheduling.schedule import CompoundCheckpoint
+
+    fields = open_fields(frame)
+    if "layout" in fields:
+        return None
+
+    is_of_0_8 = fields["run"].get("peers_protocol") == _PROTOCOL_OF_0_8
+    return from_fields({**fields, "run": _convert_part(fields["run"]), "layout": int(is_of_0_8)}, CompoundCheckpoint)
+
+
+def _convert_part(part: _Fields) -> _Fields:
+    converted = {name: value for name, value in part.items() if name not in ("peers_have_0_5", "peers_protocol")}
+    converted["state"] = _without_release(part.get("state", {}))
+    converted["parts"] = [_convert_part(child) for child in part.get("parts", [])]
+    return converted
+
+
+def _without_release(state: _Fields) -> _Fields:
+    return {name: value for name, value in state.items() if name not in _PEERS_ENTRIES}
+
+
+_CONVERSIONS: Final[Mapping[str, Callable[[Frame], Message | None]]] = {
+    **dict.fromkeys(_EVALUATION_TAGS, _convert_evaluation),
+    "hansa.evaluate-task/2": _convert_evaluate_task,
+    "hansa.inquiry/1": _convert_inquiry,
+    "hansa.compound-checkpoint/1": _convert_compound_checkpoint,
+}
+"""By tag, the function that returns today's message, or None if the frame needs no change."""
