@@ -21,7 +21,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from hansa.artifacts import formats
-from hansa.errors import ResumeError
+from hansa.errors import MessageError, ResumeError
+from hansa.migrations.protocol_messages import upgrade_snapshot
 
 FILE: Final = "checkpoint.bin"
 """The file name of the latest checkpoint."""
@@ -74,8 +75,13 @@ def load(folder: Path) -> Checkpoint:
         )
 
     snapshot_start = _LENGTH_BYTES + _CHECKSUM_BYTES
+    try:
+        snapshot = upgrade_snapshot(content[snapshot_start:])
+    except MessageError as error:
+        raise ResumeError(f"the checkpoint in {folder} is damaged: {error}; restart the run from scratch") from None
+
     return Checkpoint(
-        snapshot=content[snapshot_start:],
+        snapshot=snapshot,
         log_size=int.from_bytes(content[:_LENGTH_BYTES], "little"),
         log_checksum=bytes(content[_LENGTH_BYTES:snapshot_start]),
     )

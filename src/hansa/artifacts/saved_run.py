@@ -44,6 +44,7 @@ from hansa.errors import ConfigError, PlanError, nearest
 from hansa.learners.metric_traits import MetricTraits
 from hansa.learners.metrics import Better, Metric
 from hansa.migrations import run_folder
+from hansa.migrations.protocol_messages import find_counted_name
 from hansa.migrations.statement_sentences import load_statement
 from hansa.plan.exported_learner import EXPORTED, find_original_learner, restore_learner
 from hansa.privacy.lineage import make_unknown, select_data_inputs
@@ -578,6 +579,10 @@ class SavedRun(NotAnEstimator):
 
         # 0.2.0 recorded the inputs, but not their origin.
         return statement.with_lineage((make_unknown(str(source)) for source in inputs.values()), statement.fingerprints)
+
+    def get_traffic(self, message: str) -> Mapping[str, int]:
+        """Return the message and byte counts of a message type; empty if none was counted."""
+        return self.traffic.get(find_counted_name(message, self.traffic), {})
 
     def number(self, key: str) -> float | None:
         """Return a numeric field of ``status.json``; None if it is missing or not a finite number."""

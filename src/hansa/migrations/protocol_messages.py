@@ -3,21 +3,21 @@
 - A query's state said which release all machines had, and the layout of its sums depended on that. Only the layout of 0.8.0
   is still in use. A state of that release therefore gets today's layout number. Any other keeps its own, so that its query
   starts again when the run is resumed.
-- A site's evaluation was one mapping up to 0.6.0, and later too if it had nothing but metrics. It is now always a
-  ``SiteEvaluation``, for which the server's request needs no mark.
+- A site's evaluation was sent as ``Scores`` if it had nothing but metrics. It is now always a ``SiteEvaluation``, for which
+  the server's request needs no mark.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
 
-from hansa.core.message import Frame, Message, decode, encode, fields_of, from_fields, open_fields, tag_in
+from hansa.core.message import Frame, Message, decode, encode, from_fields, open_fields, tag_in
 from hansa.errors import MalformedMessage
 
 if TYPE_CHECKING:
@@ -28,8 +28,18 @@ _Fields: TypeAlias = dict[str, Any]
 _PROTOCOL_OF_0_8: Final = 7
 _PROTOCOL_ENTRY: Final = "@peers protocol"
 _PEERS_ENTRIES: Final = ("@parties have 0.5", _PROTOCOL_ENTRY)
-_EVALUATION_TAGS: Final = ("hansa.scores/1", "hansa.peer-scores/1", "hansa.examined/1")
-_EVALUATION_NAMES: Final = re.compile(r"\b(Scores|PeerScores|Examined|Measured)\b")
+_SCORES_TAG: Final = "hansa.scores/1"
+_PREDECESSORS: Final = {
+    "SiteEvaluation": ("Scores", "PeerScores", "Measured", "Examined"),
+    "TreeRules": ("Scores",),
+    "ModelEvaluated": ("ModelScored", "OpenScores"),
+}
+"""By today's class, the names under which a finished run's traffic may count its messages."""
+
+
+def find_counted_name(name: str, counted: Collection[str]) -> str:
+    """Return the name under which a run's stored traffic, which has the names ``counted``, counts a class of messages."""
+    return next((known for known in (name, *_PREDECESSORS.get(name, ())) if known in counted), name)
 
 
 def upgrade_message(frame: Frame) -> Frame:
@@ -49,8 +59,8 @@ def upgrade_message(frame: Frame) -> Frame:
     return frame if message is None else encode(message)
 
 
-def upgrade_messages(content: memoryview) -> memoryview:
-    """Return a simulation's snapshot with today's messages, in its table and wherever it names their classes.
+def upgrade_snapshot(content: memoryview) -> memoryview:
+    """Return a simulation's snapshot of 0.8.0 with today's messages, in its table and wherever it names their classes.
 
     Raises:
         MessageError: the snapshot is invalid.
@@ -61,11 +71,7 @@ def upgrade_messages(content: memoryview) -> memoryview:
     stored = decode(content[LENGTH_PREFIX_BYTES:header_end], Snapshot)
     stored_frames = [content[start:end] for start, end in pairwise(accumulate(stored.sizes, initial=header_end))]
 
-    # Before 0.5.0 a snapshot had no caches. A query's state of that time cannot be told from one under DP noise.
-    has_caches = bool(stored_frames) and tag_in(stored_frames[-1]) == "hansa.caches/1"
-    frames = [
-        upgrade_message(frame) if has_caches or tag_in(frame) != "hansa.inquiry/1" else frame for frame in stored_frames
-    ]
+    frames = [upgrade_message(frame) for frame in stored_frames]
 
     snapshot = replace(
         stored,
@@ -81,32 +87,27 @@ def upgrade_messages(content: memoryview) -> memoryview:
 
 
 def _upgrade_program(program: Standing) -> Standing:
-    """Return a running program without the sizes and names of former evaluations, which its replay would compare."""
-    from hansa.simulation.engine.journal import UNKNOWN_SEND
+    """Return a running program that no longer waits for a former class, and without the sizes of those that it has sent."""
+    from hansa.simulation.engine.journal import ANY_OUTLINE
 
-    former_tags = tuple(tag.encode() for tag in _EVALUATION_TAGS)
-    sent = [UNKNOWN_SEND if outline.startswith(former_tags) else (to, outline) for to, outline in program.sent]
-    return replace(program, sent=sent, waits="" if _EVALUATION_NAMES.search(program.waits) else program.waits)
+    sent = [(to, ANY_OUTLINE if outline.startswith(_SCORES_TAG.encode()) else outline) for to, outline in program.sent]
+    return replace(program, sent=sent, waits=re.sub(r" or (Scores|PeerScores)\b", "", program.waits))
 
 
 def _merge_evaluations(traffic: Mapping[str, tuple[int, int]]) -> dict[str, tuple[int, int]]:
     """Return the numbers of messages and bytes by today's classes."""
     merged: dict[str, tuple[int, int]] = {}
     for stored_name, (messages, nbytes) in traffic.items():
-        name = "SiteEvaluation" if _EVALUATION_NAMES.fullmatch(stored_name) else stored_name
+        name = "SiteEvaluation" if stored_name == "Scores" else stored_name
         earlier_messages, earlier_bytes = merged.get(name, (0, 0))
         merged[name] = (earlier_messages + messages, earlier_bytes + nbytes)
     return merged
 
 
-def _convert_evaluation(frame: Frame) -> Message | None:
-    from hansa.decentralized.buffered_scores import BufferedScores
+def _convert_scores(frame: Frame) -> Message:
+    from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 
-    # Up to 0.6.0, a boosting client sent its rules like this. They stay unreadable, so that no run resumes without them.
-    fields = fields_of(frame)
-    if "notice:min_rows" in fields["metrics"]:
-        return None
-    return from_fields(fields, BufferedScores).to_evaluation()
+    return from_fields(open_fields(frame), SiteEvaluation)
 
 
 def _convert_evaluate_task(frame: Frame) -> Message | None:
@@ -155,7 +156,7 @@ def _without_release(state: _Fields) -> _Fields:
 
 
 _CONVERSIONS: Final[Mapping[str, Callable[[Frame], Message | None]]] = {
-    **dict.fromkeys(_EVALUATION_TAGS, _convert_evaluation),
+    _SCORES_TAG: _convert_scores,
     "hansa.evaluate-task/2": _convert_evaluate_task,
     "hansa.inquiry/1": _convert_inquiry,
     "hansa.compound-checkpoint/1": _convert_compound_checkpoint,

@@ -13,7 +13,6 @@ from typing import Final
 
 from markupsafe import Markup
 
-from hansa._compat.wire.message_names import name_as_declared
 from hansa.artifacts import emulation_labels
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.plurals import format_count
@@ -81,7 +80,7 @@ def _was_sent(run: SavedRun, disclosure: Disclosure) -> bool | None:
         return None
     if disclosure.receiver == OBSERVER:
         return bool(run.records)
-    if run.traffic.get(name_as_declared(disclosure.message, run.traffic), {}).get("messages"):
+    if run.get_traffic(disclosure.message).get("messages"):
         return True
     if not run.traffic:
         return None
@@ -136,7 +135,7 @@ def _list_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -> 
 def _describe_source(run: SavedRun, disclosure: Disclosure, shared: bool) -> str:
     """Return a message's senders and volume; ``shared`` is whether other roles receive it too, and share its counts."""
     volume = ""
-    sent = run.traffic.get(name_as_declared(disclosure.message, run.traffic))
+    sent = run.get_traffic(disclosure.message)
     if sent and not run.secure_sum_emulation:
         bytes_sent = size(sent["bytes"]).replace(" ", "\N{NO-BREAK SPACE}")
         volume = f": {format_count(sent['messages'], 'message')}, {bytes_sent}"

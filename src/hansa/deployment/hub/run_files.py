@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from hansa._compat.wire.message_names import group_by_former_name
 from hansa.artifacts.records import MAX_MEMBERS, RunEnd, RunInfo, Status
 from hansa.config.toml import tables_of
 from hansa.core.message import decode
@@ -258,13 +257,10 @@ def _traffic_by_class(plan: Described, traffic: Mapping[str, tuple[int, int]]) -
 
     disclosures = () if plan.statement is None else plan.statement.disclosures
     names = {disclosure.tag: disclosure.message for disclosure in disclosures}
-    by_class = {names.get(tag, tag or "sealed"): counts for tag, counts in traffic.items()}
-
-    totals = {}
-    for name, counts in group_by_former_name(by_class, set(names.values())).items():
-        messages, sizes = zip(*counts, strict=True)
-        totals[name] = {"messages": sum(messages), "bytes": sum(sizes)}
-    return totals
+    return {
+        names.get(tag, tag or "sealed"): {"messages": messages, "bytes": nbytes}
+        for tag, (messages, nbytes) in traffic.items()
+    }
 
 
 def _load_result(record: Record, spool: Spool) -> Result:

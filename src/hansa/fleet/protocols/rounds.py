@@ -11,13 +11,12 @@ import msgspec
 import numpy as np
 
 from hansa.core.params import Params
-from hansa.core.party import Party, broadcast, get_peers
+from hansa.core.party import Party, broadcast
 from hansa.core.party.intake import OverdueNotice
 from hansa.core.patterns.phase import Arrived, gather
 from hansa.core.protocol import NOTHING, OBSERVER, Numbered, StageState
 from hansa.core.round_notes import Topic
 from hansa.core.tensor import Array, Tensor
-from hansa.core.wire_features import WireFeature
 from hansa.device.graph_files import GraphFiles
 from hansa.device.norm import compute_norm
 from hansa.device.report import decode_sum
@@ -246,7 +245,7 @@ async def _receive_tally(protocol: FleetProtocol, me: Party, round: int) -> Tall
         RunError: the helper has withdrawn, or does not answer.
     """
     timeout = protocol.get_closing_timeout(me)
-    if timeout < math.inf or not get_peers(me).support(WireFeature.ROUND_STATUS):
+    if timeout < math.inf:
         return await _receive_from_helper(me, Tally, round, timeout)
 
     gateways = me.roster[GATEWAY]

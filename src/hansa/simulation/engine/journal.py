@@ -11,6 +11,8 @@ from hansa.core.message import Message
 from hansa.core.replay import Diverged, Kind, Replay
 from hansa.errors import RunError
 
+ANY_OUTLINE: Final = b""
+"""Stands for the outline of a sent message whose size is not known. A replay then compares only the number of sends."""
 RECOMPUTE: Final = object()
 """Sentinel for a computed value that was not stored; replay calls the function again."""
 
@@ -76,6 +78,8 @@ class Journal:
         trail = b""
         for to, fingerprint in self.sent:
             trail = hasher.record(to, fingerprint)
+        if any(fingerprint == ANY_OUTLINE for _, fingerprint in self.sent):
+            trail = b""
 
         self.past = Replay(self.steps, len(self.sent), trail)
         self.steps = []
