@@ -40,7 +40,7 @@ def with_other_rows(party: str) -> SmallData:
 
 @pytest.mark.slow
 def test_unseen_clients_do_not_shift_restart_round(tmp_path: Path) -> None:
-    train(tmp_path / "run", rounds=5, keep_checkpoints=1, evaluation=hs.Evaluation(unseen=2))
+    train(tmp_path / "run", rounds=5, keep_checkpoints=1, evaluation=hs.Evaluation(held_out_clients=2))
     outcome = unlearn_party(tmp_path / "run", "client-1", DATA, out=tmp_path / "without").run
     retrained = hs.simulate(outcome.plan, WithoutParty(DATA, "client-1"), progress=False).raise_if_failed()
     assert outcome.params is not None
@@ -75,7 +75,7 @@ def test_gbdt_supports_unlearning(tmp_path: Path) -> None:
     trees = hs.learners.BoostedTrees(loss="squared_error", min_samples_leaf=3)
     after = []
     for name, data in (("a", DATA), ("b", with_other_rows("client-2"))):
-        plan = hs.Plan(hs.FederatedGBDT(rounds=1, shown=True), trees)
+        plan = hs.Plan(hs.FederatedGBDT(rounds=1, reveal_histograms=True), trees)
         hs.simulate(plan, data, folder=tmp_path / name, progress=False).raise_if_failed()
         after.append(unlearn_party(tmp_path / name, "client-2", data, out=tmp_path / f"{name}-without"))
     assert after[0].run.params is not None

@@ -86,7 +86,7 @@ def list_interfaces() -> dict[str, list[str]]:
 
 def render_interfaces() -> str:
     """Return each learner interface with the built-in learners that have all its members."""
-    names = [registry.standard_name("learners", name) for name in registry.BUILT_IN["learners"]]
+    names = list(registry.BUILT_IN["learners"])
     learners = {name: registry.find("learners", name) for name in names}
 
     rows = ["| Interface | Members | Learners that have them |", "|---|---|---|"]

@@ -124,7 +124,7 @@ def render_default(default: Any) -> str:
         return "required"
     if default is None:
         return "unset"
-    return "`" + re.sub(r'"(\w+)": ', r"\1 = ", json.dumps(schema.write(default, spelling="standard"))) + "`"
+    return "`" + re.sub(r'"(\w+)": ', r"\1 = ", json.dumps(schema.write(default))) + "`"
 
 
 def render_plan_file() -> str:
@@ -164,7 +164,7 @@ def render_group(group: str) -> str:
         evidence = find_evidence(group, name)
         assert evidence is not None
         maturity = f"[Maturity](../maturity.md): {evidence.label}."
-        lines += [f"### `{registry.standard_name(group, name)}`", "", f"{summary}. {maturity}", ""]
+        lines += [f"### `{name}`", "", f"{summary}. {maturity}", ""]
         if group == "queries":
             query = registry.find(group, name)
             prose = (inspect.getdoc(query) or "").partition("\nArgs:")[0]

@@ -134,7 +134,7 @@ class Shown:
 
 def names() -> list[str]:
     """Return the protocols that come with Hansa."""
-    return [registry.standard_name("protocols", name) for name in registry.BUILT_IN["protocols"]]
+    return list(registry.BUILT_IN["protocols"])
 
 
 def show(name: str) -> Shown:

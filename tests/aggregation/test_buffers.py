@@ -60,7 +60,7 @@ def simulate(model, aggregation, protocol=FEDAVG):
         *((name, FEDAVG) for name in STAGES if name != "verifiable"),
         ("skellam", hs.horizontal.Hierarchical(rounds=1, edges=2, cohort=3)),
         ("local", hs.horizontal.Cyclic(rounds=2)),
-        ("local", hs.FedBuff(rounds=1, concurrency=3, buffer=2)),
+        ("local", hs.FedBuff(rounds=1, concurrency=3, buffer_size=2)),
     ],
 )
 def test_constant_buffers_stay_unchanged(stage, protocol):

@@ -44,7 +44,7 @@ CODECS: Mapping[str, Any] = {
 SECURE: set[type[Message]] = {Keys, Shares, Masked, Witnessed, Opened}
 PIPELINES: Mapping[str, tuple[Aggregation[Any, Any], set[type[Message]]]] = {
     **{name: (codec | hs.mean(), {Coded}) for name, codec in CODECS.items()},
-    "random_k": (hs.random_k(0.4, feedback=True) | hs.mean(), {Contribution}),
+    "random_k": (hs.random_k(0.4, error_feedback=True) | hs.mean(), {Contribution}),
     "count_sketch": (hs.count_sketch(0.6, keep=0.4, rows=3) | hs.mean(), {Contribution}),
     "quantize, then zstd": (hs.quantize(4) | hs.zstd() | hs.mean(), {Coded}),
     "random_k, then quantize": (hs.random_k(0.4) | hs.quantize(8) | hs.mean(), {Coded}),
@@ -85,7 +85,7 @@ def round_trip(stage: Any, value: Any, turn: Any, state: StageState = NOTHING) -
 # ---- Codecs
 
 
-@pytest.mark.parametrize("stage", [hs.top_k(0.1), hs.signsgd(), hs.powersgd(2), hs.random_k(0.1, feedback=True)])
+@pytest.mark.parametrize("stage", [hs.top_k(0.1), hs.signsgd(), hs.powersgd(2), hs.random_k(0.1, error_feedback=True)])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float64"])
 def test_residual_equals_compression_error(stage: Any, dtype: str) -> None:
     memory: StageState = {}
@@ -160,7 +160,7 @@ def test_random_k_rescales_without_feedback() -> None:
     trained = decoded_runs[:, :-STATISTICS]
     assert ((trained > 0).sum(axis=1) == 110).all() and abs(trained.mean() - 1) < 1e-6
     assert abs(trained.mean(axis=0) - 1).max() < 5 * np.sqrt(9 / 200)
-    assert not stage.is_stateful and hs.random_k(0.1, feedback=True).is_stateful
+    assert not stage.is_stateful and hs.random_k(0.1, error_feedback=True).is_stateful
 
 
 def test_count_sketch_recovers_top_coordinates_and_accumulates_the_rest() -> None:
@@ -222,7 +222,7 @@ def test_zstd_round_trips_and_rejects_decompression_bomb() -> None:
         (hs.top_k(0.1), 1.01),
         (hs.signsgd(), 1.01),
         (hs.powersgd(1), 1.01),
-        (hs.random_k(0.1, feedback=True), 1),
+        (hs.random_k(0.1, error_feedback=True), 1),
         (hs.random_k(0.1), 10),
         (hs.quantize(8), 1.2),
         (hs.quantize(2, rotate=True), 24),
@@ -333,7 +333,7 @@ def test_aggregator_rejects_invalid_contributions_with_a_reason() -> None:
     assert "shape (4,), expected (2,)" in result.refused["client-0"]
 
 
-@pytest.mark.parametrize("stage", [hs.random_k(0.25), hs.random_k(0.25, feedback=True), hs.quantize(8)])
+@pytest.mark.parametrize("stage", [hs.random_k(0.25), hs.random_k(0.25, error_feedback=True), hs.quantize(8)])
 def test_noise_is_calibrated_to_codec_sensitivity(stage: Any) -> None:
     """A codec that can increase the norm needs more noise."""
     data = regression((8, 9, 7, 10, 6), features=800)
@@ -376,8 +376,8 @@ def random_k_mask(full: Array, round: int) -> Array:
     ("aggregation", "select", "weights", "atol"),
     [
         (hs.top_k(0.4) | hs.mean(), top_k_mask, "examples", laws.TOLERANCE),
-        (hs.random_k(0.4, feedback=True) | hs.mean(), random_k_mask, "examples", laws.TOLERANCE),
-        (hs.clip(9.0) | hs.random_k(0.4, feedback=True) | hs.secure_sum(), random_k_mask, "uniform", 1e-6),
+        (hs.random_k(0.4, error_feedback=True) | hs.mean(), random_k_mask, "examples", laws.TOLERANCE),
+        (hs.clip(9.0) | hs.random_k(0.4, error_feedback=True) | hs.secure_sum(), random_k_mask, "uniform", 1e-6),
     ],
 )
 def test_residual_is_added_to_next_update(aggregation: Any, select: Any, weights: str, atol: float) -> None:
@@ -445,7 +445,9 @@ def test_runs_over_network(name: str) -> None:
         (lambda: hs.Plan(hs.Cyclic(rounds=5), LEARNER, hs.top_k(0.1) | hs.mean()), "stateful stage"),
         (
             lambda: hs.Plan(
-                hs.FedBuff(rounds=1, concurrency=2, buffer=2), LEARNER, hs.random_k(0.1, feedback=False) | hs.mean()
+                hs.FedBuff(rounds=1, concurrency=2, buffer_size=2),
+                LEARNER,
+                hs.random_k(0.1, error_feedback=False) | hs.mean(),
             ),
             "FedBuff .* one round",
         ),

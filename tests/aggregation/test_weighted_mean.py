@@ -383,7 +383,7 @@ def test_per_client_weights_from_plan() -> None:
     assert "weights = { client-0 = 1.0, client-1 = 2.0, client-2 = 1.0 }" in plan.to_toml()
     assert loaded == plan and loaded.digest == plan.digest != hs.Plan(plan.protocol, plan.learner).digest
     assert hs.simulate(plan, data).status == "completed"
-    for protocol in (hs.FedAvg(rounds=2, cohort=1), FedBuff(rounds=2, concurrency=2, buffer=1)):
+    for protocol in (hs.FedAvg(rounds=2, cohort=1), FedBuff(rounds=2, concurrency=2, buffer_size=1)):
         with pytest.raises(ConfigError, match="no weight for 1 of 3 parties, the first is 'client-1'"):
             hs.simulate(hs.Plan(protocol, learner, hs.mean({"client-0": 1.0, "client-2": 1.0})), data)
 

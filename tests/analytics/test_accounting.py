@@ -101,7 +101,7 @@ def draw_sites():
 
 
 def test_every_query_is_a_subject():
-    names = {registry.standard_name("queries", name) for name in registry.BUILT_IN["queries"]}
+    names = set(registry.BUILT_IN["queries"])
     compound = {name for name in names if issubclass(registry.find("queries", name), CompoundQuery)}
     assert names - compound == SUBJECTS.keys() - compound  # a compound query reports the accounting of its parts
 

@@ -63,7 +63,7 @@ def test_moments_ignore_unit_and_offset_behind_a_secure_sum(scale, shift):
     np.testing.assert_allclose(np.subtract(answer.columns["mean"], shift), centred.mean(), rtol=1e-6)
     np.testing.assert_allclose(answer.columns["deviation"], centred.std(), rtol=1e-9)
     np.testing.assert_allclose(ask(Correlation(names), frame, aggregation=SECURE).values, centred.corr(), rtol=1e-9)
-    shares = ask(PrincipalComponents(names, scaled=False), frame, aggregation=SECURE).values
+    shares = ask(PrincipalComponents(names, standardize=False), frame, aggregation=SECURE).values
     variances = np.linalg.eigvalsh(centred.dropna().cov())[::-1]
     np.testing.assert_allclose([column[-1] for column in shares], variances / variances.sum(), rtol=1e-8)
 
@@ -179,9 +179,9 @@ def test_missing_values_are_handled_per_column():
     (KMeans(("x",), 2, (100,), (200,), clipped=True), "is empty"),
     (KMeans(("x", "y"), 3, (-5, -5), (11, 11), rounds=6), "poor local optimum"),
     (GaussianMixture(("x",), 2, (-5,), (11,), rounds=2), "did not converge"),
-    (QuantileSketch(("x",), largest=2), "'x' is clipped"),
+    (QuantileSketch(("x",), max_value=2), "'x' is clipped"),
     (Statistics(("x",), (0,), (1e12,)), "inexact"),
-    (HeavyHitters("ward", most=2), "3 further values"),
+    (HeavyHitters("ward", max_values=2), "3 further values"),
 ])  # fmt: skip
 def test_binding_limits_are_stated(query, remark):
     assert remark in str(ask(query))

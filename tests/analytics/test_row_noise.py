@@ -92,7 +92,7 @@ def test_answers_are_accurate_and_noise_is_added_locally() -> None:
     low_noise = answer(BOUNDED_QUERIES[3], row_noise=RecordLevelDP(50.0))
     assert low_noise["mean"]["age"] == pytest.approx(AGE.clip(30, 90).mean(), abs=0.5)
     assert low_noise["mean"]["age"] != AGE.clip(30, 90).mean()
-    plan = hs.Plan(Analysis(query=BOUNDED_QUERIES[0], row_noise=NOISE))
+    plan = hs.Plan(Analysis(query=BOUNDED_QUERIES[0], record_level_dp=NOISE))
     run = hs.simulate(plan, DATA, record=("server",)).raise_if_failed()
     observed: Any = run.view("server").of(Contribution)
     true_counts = [
@@ -117,7 +117,10 @@ def test_clusters_and_heavy_hitters_survive_noise() -> None:
 def test_client_answers_each_round_once() -> None:
     """Reused noise would cancel between two responses, and extra responses would average it away."""
     query = KMeans(("age",), 2, (30.0,), (90.0,), clipped=True, rounds=2)
-    protocol, state = Analysis(query=query, row_noise=NOISE), {n: Tensor(item) for n, item in query.first().items()}
+    protocol, state = (
+        Analysis(query=query, record_level_dp=NOISE),
+        {n: Tensor(item) for n, item in query.first().items()},
+    )
     program = protocol.roles(NoLearner(), hs.mean())["client"].program
 
     def ask(round: int, saved: Any) -> FakeParty:
@@ -183,7 +186,7 @@ class VariableSizeQuery(Query):
 
 
 def test_server_cannot_request_extra_sums() -> None:
-    program = Analysis(query=VariableSizeQuery(), row_noise=NOISE).roles(NoLearner(), hs.mean())["client"].program
+    program = Analysis(query=VariableSizeQuery(), record_level_dp=NOISE).roles(NoLearner(), hs.mean())["client"].program
     question = Question(1, {"often": Tensor(np.zeros(30))}, 9.0, 1)
     me = FakeParty("client-0", received=[("server", question)], data=DATA.shard(0))
     with pytest.raises(MessageRefused, match="query state shape mismatch"):
@@ -193,7 +196,7 @@ def test_server_cannot_request_extra_sums() -> None:
 
 @pytest.mark.slow
 def test_privacy_statement_names_mechanism_and_unit() -> None:
-    result = statement(hs.Plan(Analysis(query=BOUNDED_QUERIES[0], row_noise=NOISE))).guarantee
+    result = statement(hs.Plan(Analysis(query=BOUNDED_QUERIES[0], record_level_dp=NOISE))).guarantee
     assert "epsilon 1 for the query, at delta 1e-06, when one row is added or removed" in result
     assert "No noise is added" in statement(hs.Plan(Analysis(query=BOUNDED_QUERIES[0]))).guarantee
     party = hs.clip(1000.0) | hs.skellam(1.0) | hs.secure_sum()
@@ -214,7 +217,7 @@ def test_statement_claims_no_norm_bound_for_exact_secure_sums() -> None:
 
 def test_cross_row_preprocessing_does_not_reach_a_query() -> None:
     data = hs.data.arrays(X, np.zeros(len(X), int), features=["age", "dose", "ward", "time"], standardize="party")
-    plan = hs.Plan(Analysis(query=Histogram("age", (0.0,)), row_noise=NOISE))
+    plan = hs.Plan(Analysis(query=Histogram("age", (0.0,)), record_level_dp=NOISE))
     run = hs.simulate(plan, data.partition(hs.data.IID(), parties=2)).raise_if_failed()
     assert run.results["server"]["count"]["from 0"] > 0.75 * len(X)  # standardized, half would be negative
 
@@ -229,4 +232,4 @@ def test_cross_row_preprocessing_does_not_reach_a_query() -> None:
 )
 def test_unbounded_sensitivity_is_rejected(query: Query, error_text: str) -> None:
     with pytest.raises(PlanError, match=error_text):
-        hs.Plan(Analysis(query=query, row_noise=NOISE))
+        hs.Plan(Analysis(query=query, record_level_dp=NOISE))

@@ -29,7 +29,7 @@ def test_heavy_hitters_match_pooled_counts() -> None:
     expected = {f"{value:g}": count for value, count in zip(values, counts, strict=True) if count >= 15}
     assert result == expected and len(result) > 3
     assert [*result.values()] == sorted(result.values(), reverse=True)
-    few = answer(HeavyHitters("time", 15, most=2), aggregation=SECURE, min_rows=5)["count"]
+    few = answer(HeavyHitters("time", 15, max_values=2), aggregation=SECURE, min_rows=5)["count"]
     assert few == dict([*result.items()][:2])
     with pytest.raises(RunError, match="no value of 'age' is in 300 rows"):
         answer(HeavyHitters("age", 300))
@@ -74,7 +74,7 @@ def test_heavy_hitter_is_found_under_a_rare_prefix() -> None:
     )  # unique values with 50 distinct leading bytes
     numbers = np.append(rare, np.full(100, 1e20)).astype(np.float32)
     data = hs.data.arrays(numbers[:, None], np.zeros(20_100, int), features=["x"]).partition(hs.data.IID(), parties=1)
-    assert answer(FrequencySketch("x", 60, most=1), data)["count"] == {"1e+20": 100}
+    assert answer(FrequencySketch("x", 60, max_values=1), data)["count"] == {"1e+20": 100}
 
 
 @pytest.mark.slow

@@ -54,9 +54,9 @@ def clean() -> hs.Run:
         (bad.RandomUpdate(), 0.5),
         (bad.MPAF(), 0.5),
         (bad.InnerProduct(), 0.4),
-        (bad.ALIE(deviations=1.5), 0.75),
-        (bad.MinMax(knows="all"), 0.4),
-        (bad.MinSum(knows="all"), 0.6),
+        (bad.ALIE(z=1.5), 0.75),
+        (bad.MinMax(knowledge="all"), 0.4),
+        (bad.MinSum(knowledge="all"), 0.6),
         (bad.LabelFlip(parties=0.5), 0.5),
         (bad.DynamicLabelFlip(parties=0.4), 0.5),
         (bad.Tailored(), 0.4),
@@ -139,7 +139,7 @@ def test_attackers_know_honest_updates_and_free_riders_send_zero() -> None:
     honest = sent(run(rounds=1, record=("server",)))
     corrupt = ("client-1", "client-4")
     attacked = sent(run(bad.InnerProduct(parties=corrupt, scale=2.0), rounds=1, record=("server",)))
-    free_riding = sent(run(bad.FreeRider(parties=corrupt, first=1, last=1), rounds=1, record=("server",)))
+    free_riding = sent(run(bad.FreeRider(parties=corrupt, start_round=1, end_round=1), rounds=1, record=("server",)))
     for name, update in honest.items():
         expected = -(honest["client-1"] + honest["client-4"]) if name in corrupt else update
         assert np.allclose(attacked[name], expected, atol=1e-6)
@@ -155,7 +155,9 @@ def test_integer_parties_is_a_count() -> None:
 def test_attackers_know_honest_momentum() -> None:
     """Otherwise an attack that imitates honest updates would stand out, and momentum would look too effective."""
     rule = hs.worker_momentum(0.9) | hs.mean("uniform")
-    attacked_run = run(bad.Mimic(parties=("client-2",), knows="all"), aggregation=rule, rounds=4, record=("server",))
+    attacked_run = run(
+        bad.Mimic(parties=("client-2",), knowledge="all"), aggregation=rule, rounds=4, record=("server",)
+    )
     last = sent(attacked_run)
     assert min(float(np.abs(last["client-2"] - last[name]).max()) for name in last if name != "client-2") < 1e-6
 
@@ -222,7 +224,7 @@ def test_invalid_attacks_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="parties=13 exceeds the population of 12"):
         run(bad.SignFlip(parties=13))
     with pytest.raises(ConfigError, match="start_round=11 is after the plan's last round, 10"):
-        run(bad.SignFlip(first=11), folder=tmp_path / "run")
+        run(bad.SignFlip(start_round=11), folder=tmp_path / "run")
     assert not (tmp_path / "run").exists()
     with pytest.raises(ConfigError, match="SignFlip: parties must be"):
         bad.SignFlip(parties=())

@@ -17,7 +17,7 @@ DATA = {"guest": hs.data.arrays(X[:, :2], Y, ids=IDS), "host": hs.data.arrays(X[
 
 
 def plan(rounds, bin_noise):
-    trees = hs.learners.GradientBoosting(rounds=rounds, learning_rate=0.3, bins=16, min_samples_leaf=4)
+    trees = hs.learners.GradientBoosting(rounds=rounds, learning_rate=0.3, max_bins=16, min_samples_leaf=4)
     return hs.Plan(SecureBoost(trees=trees, bin_noise=bin_noise))
 
 

@@ -49,7 +49,7 @@ def guest_part(run: hs.Run) -> NetworkPart:
 
 
 def test_view_gives_cut_layer_messages_per_row() -> None:
-    frozen = SplitLearning(epochs=2, batch_size=7, width=3, optimizer=SGD(1e-30), hide_labels="none")
+    frozen = SplitLearning(epochs=2, batch_size=7, embedding_dim=3, optimizer=SGD(1e-30), label_defense="none")
     run, part, x, _ = train(frozen, 40)
     assert isinstance(frozen.bottom, MLP)
     sent = frozen.bottom.predict(part.bottom, part.standardized(x[:32]))
@@ -66,7 +66,7 @@ def test_secure_sum_reveals_only_the_sum() -> None:
     hosts = {name: hs.data.arrays(X[:40, columns], None, ids=ids) for name, columns in (("a", [1, 2]), ("b", [3, 4]))}
     guest = hs.data.arrays(X[:40, :1], Y[:40], ids=ids)
     data = {"guest": hs.data.Columns({"guest": guest}), "host": hs.data.Columns(hosts)}
-    frozen = SplitLearning(epochs=2, batch_size=32, width=3, optimizer=SGD(1e-30), secure_sum=True)
+    frozen = SplitLearning(epochs=2, batch_size=32, embedding_dim=3, optimizer=SGD(1e-30), secure_sum=True)
     run = hs.simulate(hs.Plan(frozen), data, record=("guest",)).raise_if_failed()
     sent = np.zeros((32, 3))
     for name, table in hosts.items():
@@ -84,7 +84,7 @@ def test_secure_sum_reveals_only_the_sum() -> None:
 
 @cache
 def trained() -> tuple[hs.Run, NetworkPart, Array, Array]:
-    return train(SplitLearning(epochs=15, batch_size=50, hide_labels="none"))
+    return train(SplitLearning(epochs=15, batch_size=50, label_defense="none"))
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ from hansa.privacy.dp_sgd import PrivateSteps
 Patch = pytest.MonkeyPatch
 CLIPPED, DRAW_STEPS = dp_sgd.clipped_sum, _noise.draw_steps
 DATA = Examples(np.random.default_rng(0).normal(size=(5, 6)).astype(np.float32), np.array([0, 1, 2, 0, 1]))
-PRIVATE_LEARNER = Softmax(private=DPSGDConfig(5.0, bound=0.5))
+PRIVATE_LEARNER = Softmax(dp_sgd=DPSGDConfig(5.0, max_grad_norm=0.5))
 
 
 def halve_noise(patch: Patch) -> None:
@@ -51,8 +51,8 @@ def test_each_injected_fault_is_detected(inject: Callable[[Patch], None], monkey
     ("learner", "y"),
     [
         (PRIVATE_LEARNER, DATA.y),
-        (MLP(private=DPSGDConfig(2.0)), DATA.y),
-        (Linear(private=DPSGDConfig(2.0)), DATA.x[:, 0]),
+        (MLP(dp_sgd=DPSGDConfig(2.0)), DATA.y),
+        (Linear(dp_sgd=DPSGDConfig(2.0)), DATA.x[:, 0]),
     ],
 )
 def test_correct_dp_sgd_passes(learner: Any, y: Any) -> None:

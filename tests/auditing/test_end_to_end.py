@@ -58,7 +58,7 @@ def make_banks(rows, first=1.0):
     return hs.data.from_parties(tables, features=["debt", "age"], test=0.0)
 
 
-QUERY = hs.Plan(Analysis(query=Histogram(column="debt", edges=(0.5,)), row_noise=RecordLevelDP(1.0)))
+QUERY = hs.Plan(Analysis(query=Histogram(column="debt", edges=(0.5,)), record_level_dp=RecordLevelDP(1.0)))
 CENTRAL = hs.Plan(
     hs.FedAvg(rounds=1, cohort=4), hs.learners.Linear(batch_size=10, epochs=10), hs.clip(1.0) | hs.mean("uniform"), privacy=PrivacyBudget(3.0)
 )  # fmt: skip

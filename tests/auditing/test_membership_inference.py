@@ -44,7 +44,7 @@ def test_overfitted_model_leaks_members_and_secure_sum_reduces_server_leakage() 
 @pytest.mark.parametrize(
     ("learner", "aggregation"),
     [
-        (Softmax(classes=2, optimizer=hs.SGD(1.0), private=DPSGDConfig(noise_multiplier=10.0)), hs.mean()),
+        (Softmax(classes=2, optimizer=hs.SGD(1.0), dp_sgd=DPSGDConfig(noise_multiplier=10.0)), hs.mean()),
         (Softmax(classes=2, optimizer=hs.SGD(0.01)), hs.clip(30.0) | hs.mean("uniform") | hs.gaussian(10.0)),
     ],
     ids=["example-level", "client-level"],

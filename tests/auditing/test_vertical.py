@@ -41,7 +41,7 @@ def tables(rows=400, features=3, missing=0.0):
 
 def test_split_learning_reports_the_strongest_attack_first():
     plain, defended = (
-        audit_vertical(hs.Plan(SplitLearning(epochs=3, hide_labels=how)), tables()) for how in ("none", "max_norm")
+        audit_vertical(hs.Plan(SplitLearning(epochs=3, label_defense=how)), tables()) for how in ("none", "max_norm")
     )
     assert {attack.attack for attack in plain.attacks} == {"norm", "direction", "unsigned direction", "spectral"}
     assert plain.attacks[0].score == max(attack.score for attack in plain.attacks) > 0.95
@@ -52,7 +52,7 @@ def test_split_learning_reports_the_strongest_attack_first():
 
 def test_lattice_attack_refutes_a_regression_without_target_noise(monkeypatch):
     pytest.importorskip("fpylll")
-    plan = hs.Plan(VerticalRegression(epochs=1, batch_size=40, scheme="okamoto-uchiyama", level="toy"))
+    plan = hs.Plan(VerticalRegression(epochs=1, batch_size=40, scheme="okamoto-uchiyama", security_level="toy"))
     assert not audit_vertical(plan, tables(100, 10)).refuted
     monkeypatch.setattr(target_noise, "calibrate_noise", lambda *arguments: 0.0)
     leak = audit_vertical(plan, tables(100, 10))
@@ -60,7 +60,7 @@ def test_lattice_attack_refutes_a_regression_without_target_noise(monkeypatch):
 
 
 def test_bin_noise_also_covers_missing_values():
-    trees = hs.learners.GradientBoosting(rounds=20, learning_rate=0.3, bins=8, min_samples_leaf=4)
+    trees = hs.learners.GradientBoosting(rounds=20, learning_rate=0.3, max_bins=8, min_samples_leaf=4)
     plain, noisy = (
         audit_vertical(hs.Plan(SecureBoost(trees=trees, bin_noise=p)), tables(150, 2, 0.3)).attacks[0] for p in (0, 0.5)
     )
@@ -68,7 +68,7 @@ def test_bin_noise_also_covers_missing_values():
 
 
 def test_metrics_of_true_test_labels_refute_label_epsilon(monkeypatch):
-    plan = hs.Plan(SecureBoost(trees=hs.learners.GradientBoosting(rounds=2, depth=2), label_epsilon=0.5))
+    plan = hs.Plan(SecureBoost(trees=hs.learners.GradientBoosting(rounds=2, max_depth=2), label_epsilon=0.5))
     leak = audit_vertical(plan, tables())
     assert leak.exact_metrics is False and not leak.refuted
 
@@ -123,7 +123,7 @@ def test_oblivious_transfers_hide_the_labels_only_with_their_pads(has_pads, monk
 
 
 def test_audit_names_the_attacks_that_it_cannot_run():
-    plan = hs.Plan(VerticalRegression(epochs=1, batch_size=200, scheme="okamoto-uchiyama", level="toy"))
+    plan = hs.Plan(VerticalRegression(epochs=1, batch_size=200, scheme="okamoto-uchiyama", security_level="toy"))
     leak = audit_vertical(plan, tables())
     assert not leak.attacks and "the lattice attack" in str(leak) and leak.exact_metrics
     with pytest.raises(ConfigError, match="not PSI"):

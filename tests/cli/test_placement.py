@@ -35,7 +35,9 @@ def test_deployment_table_is_parsed(tmp_path: Path) -> None:
     path = write_plan(tmp_path, '[deployment]\nserver = "lund"\nparties = ["lund", "kiel"]\nleast = 2\nwithin = 5\n')
     _, name, deployment, files = load_submission(path, [])
     assert not files
-    assert name == "hearts" and deployment == Deployment(parties=("lund", "kiel"), least=2, server="lund", within=5.0)
+    assert name == "hearts" and deployment == Deployment(
+        parties=("lund", "kiel"), min_parties=2, server="lund", join_timeout=5.0
+    )
 
 
 def test_input_model_is_content_addressed(tmp_path: Path) -> None:

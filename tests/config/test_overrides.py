@@ -46,7 +46,7 @@ def flatten(table, prefix):
 
 def list_settings(plan):
     parts = ["protocol", *(["learner"] if "learner" in plan.protocol.uses else [])]
-    written = {part: schema.write(plan.get_original(part), True, spelling="standard") for part in parts}
+    written = {part: schema.write(plan.get_original(part), True) for part in parts}
     return {path: value for part, table in written.items() for path, value in flatten(table, part).items()}
 
 

@@ -162,7 +162,7 @@ def test_no_python_in_a_document_has_a_former_keyword():
 @pytest.mark.parametrize("case", PLANS)
 def test_a_plan_is_shown_in_the_standard_spelling(case):
     plan = parse(spelled(PLANS[case], standard=False), {})[0]
-    shown = "\n".join([plan.to_toml(spelling="standard"), explanation(plan).text()])
+    shown = "\n".join([plan.to_toml(), explanation(plan).text()])
     if plan.data is None and not plan.codebook:  # these hold plain data, which is kept in the canonical spelling
         shown += repr(plan).replace(" targets=(),", "")  # the plan's own setting has the former name of one of LoRA's
 

@@ -154,7 +154,7 @@ def examples():
 def test_digest_and_canonical_text_are_those_of_earlier_releases(case, standard):
     plan = plan_of(case, standard)
     assert {"digest": plan.digest, "text": plan.to_toml()} == RELEASED[case]
-    assert plan == parse(plan.to_toml(), {})[0] == parse(plan.to_toml(spelling="standard"), {})[0]
+    assert plan == parse(plan.to_toml(), {})[0] == parse(plan.to_toml(), {})[0]
 
 
 @pytest.mark.slow
@@ -170,7 +170,7 @@ def test_cases_cover_every_name_and_value():
 
     for name in registry.BUILT_IN["protocols"]:
         if "align" in getattr(registry.find("protocols", name), "__dataclass_fields__", ()):
-            assert f"{registry.standard_name('protocols', name)}.align" in PLANS
+            assert f"{name}.align" in PLANS
 
 
 @pytest.mark.parametrize("case", [*PLANS, *SIMULATIONS])
@@ -444,7 +444,7 @@ def test_a_run_folder_shows_the_standard_spelling_and_programs_read_the_former(t
     plan = hs.Plan(hs.Ditto(rounds=1, cohort=2, lam=0.25), hs.learners.Softmax(), hs.clip(2.0) | hs.mean())
     hs.simulate(plan, data, folder=tmp_path).raise_if_failed()
 
-    assert (tmp_path / "plan.toml").read_text() == plan.to_toml(spelling="standard") != plan.to_toml()
+    assert (tmp_path / "plan.toml").read_text() == plan.to_toml() != plan.to_toml()
     assert hs.Plan.load(tmp_path / "plan.toml").digest == plan.digest
     assert hs.read_run(tmp_path).plan == plan.to_toml()
     report = (tmp_path / "report.html").read_text()

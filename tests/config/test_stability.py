@@ -25,7 +25,7 @@ def list_entries(group):
 
 @pytest.mark.parametrize("group", registry.GROUPS)
 def test_every_registered_name_has_one_entry(group):
-    registered = [registry.standard_name(group, name) for name in registry.BUILT_IN[group]]
+    registered = list(registry.BUILT_IN[group])
     assert sorted(name for name, _ in list_entries(group)) == sorted(registered)
 
 

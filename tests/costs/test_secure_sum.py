@@ -32,11 +32,13 @@ def test_copies_of_a_gradient_histogram():
     """Counted beyond plaintext sums, so that the budget does not depend on how trees are grown."""
     x = np.random.default_rng(0).normal(size=(255, 8)).astype(np.float32)  # a value for every bin
     data = hs.data.arrays(x, (x[:, 0] > 0).astype(np.int64)).partition(hs.data.IID(), parties=PARTIES, test=0.0)
-    trees = hs.learners.BoostedTrees(depth=1, bins=256, min_samples_leaf=1)
+    trees = hs.learners.BoostedTrees(max_depth=1, max_bins=256, min_samples_leaf=1)
 
     def count_copies(aggregation):
         def run(rounds):
-            plan = hs.Plan(hs.FederatedGBDT(rounds=rounds, shown=True, evaluation=QUIET), trees, aggregation)
+            plan = hs.Plan(
+                hs.FederatedGBDT(rounds=rounds, reveal_histograms=True, evaluation=QUIET), trees, aggregation
+            )
             hs.simulate(plan, data, progress=False).raise_if_failed()
 
         return measure_per_unit(run, 1, 2).copied / (8 * 256 * 3 * 8)

@@ -22,7 +22,7 @@ from hansa.learners import DPSGDConfig, Softmax
 from hansa.simulation.checks import check
 from hansa.simulation.plan_data import prepare_data, require_stable_preprocessing
 
-DP_SGD = hs.Plan(hs.FedAvg(rounds=1, cohort=1), Softmax(batch_size=1000, private=DPSGDConfig(1.0)))
+DP_SGD = hs.Plan(hs.FedAvg(rounds=1, cohort=1), Softmax(batch_size=1000, dp_sgd=DPSGDConfig(1.0)))
 CLIENT_DP = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Softmax(), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0))
 HEADER = ("dose", "age", "city", "ward", "side", "site", "label")
 CODEBOOK = {
@@ -316,7 +316,7 @@ def test_screening_leaves_wrong_options_to_the_reader(tmp_path):
 
 def test_queries_accept_any_split(tmp_path):
     data = hs.data.load(write_csv(tmp_path, make_rows()), **make_options(split_by="time")).partition(IID(), parties=3)
-    plan = hs.Plan(Analysis(query=Statistics(("age",), low=(0.0,), high=(3.0,)), row_noise=RecordLevelDP(1.0)))
+    plan = hs.Plan(Analysis(query=Statistics(("age",), low=(0.0,), high=(3.0,)), record_level_dp=RecordLevelDP(1.0)))
     assert hs.simulate(plan, data).status == "completed"
 
 

@@ -254,9 +254,9 @@ REGRESSION_DATA = d.arrays(np.zeros((10, 1)), np.linspace(0, 1, 10))
     ("data", "partitioner", "parties", "message"),
     [
         (make_dataset(10, 2), d.IID(), 11, "cannot make 11 parties"),
-        (make_dataset(10, 2), d.Dirichlet(1.0, least=4), 3, "at least 4 rows each"),
+        (make_dataset(10, 2), d.Dirichlet(1.0, min_partition_size=4), 3, "at least 4 rows each"),
         (make_dataset(10, 2), d.Shards(4), 3, "from the 10 rows"),
-        (make_dataset(10, 2), d.QuantitySkew(least=6), 2, "at least 6"),
+        (make_dataset(10, 2), d.QuantitySkew(min_partition_size=6), 2, "at least 6"),
         (make_dataset(10, 2), d.FeatureSkew(), 11, "cannot make 11"),
         (make_dataset(10, 2), d.LabelLimited(3), 2, "has only 2 classes"),
         (make_dataset(10, 5), d.LabelLimited(2), 2, "cannot cover 5 classes"),

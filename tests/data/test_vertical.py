@@ -86,5 +86,5 @@ def test_missing_keep_preserves_nan(accounts: str, tmp_path: Path) -> None:
     with pytest.raises(DataError, match="'0' is inf"):
         hs.data.arrays([[np.inf]], None, ids=["Ada"], missing="keep")
     parties = {"guest": hs.data.arrays([[1.0], [2.0]], [0, 1], ids=["Kim", "Lea"]), "host": table}
-    error = hs.simulate(hs.Plan(hs.vertical.VerticalRegression(level="toy")), parties).error
+    error = hs.simulate(hs.Plan(hs.vertical.VerticalRegression(security_level="toy")), parties).error
     assert "'host' has missing values" in str(error)

@@ -123,7 +123,7 @@ TOPOLOGIES: Mapping[str, Topology] = {
     "complete": Complete(),
     "star": Star(),
     "exponential": Exponential(),
-    "one peer": Exponential(one_at_a_time=True),
+    "one peer": Exponential(one_peer=True),
     "mixed radix": MixedRadix(),
     "redrawn": ErdosRenyi(0.4, redraw=True),
 }
@@ -191,7 +191,7 @@ class TrainsOnce:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("topology", [Hypercube(), Exponential(one_at_a_time=True)])
+@pytest.mark.parametrize("topology", [Hypercube(), Exponential(one_peer=True)])
 def test_exact_topologies_average_64_peers_in_6_rounds(topology: Topology) -> None:
     data = regression([4] * 64, names=[f"peer-{i}" for i in range(64)], tested=False)
     initial, mixed = (

@@ -33,7 +33,7 @@ def test_placement_keeps_most_edges_within_site() -> None:
     """Six peers alternate between pairs and triples; only the round of pairs has to cross sites."""
     runs = {
         placement: run(
-            DecentralizedSGD(rounds=10, topology=NEIGHBOURS, deadline=60.0, places=placement),
+            DecentralizedSGD(rounds=10, topology=NEIGHBOURS, deadline=60.0, placement=placement),
             devices=TWO_SITES,
             amnesia=True,
         )
@@ -61,13 +61,15 @@ def test_placement_is_permutation_despite_byzantine_reports(peers: int, seed: in
 
 def test_peer_that_echoes_no_probe_is_still_placed() -> None:
     faults = FaultPlan(partitions=(NetworkPartition(("peer-2",), 0.0, 9.0),))
-    outcome = run(PushSum(rounds=3, deadline=8.0, places="links"), faults=faults, devices=TWO_SITES).raise_if_failed()
+    outcome = run(
+        PushSum(rounds=3, deadline=8.0, placement="links"), faults=faults, devices=TWO_SITES
+    ).raise_if_failed()
     assert all(outcome.history[0].note.count(name) == 1 for name in PEERS), outcome.history[0].note
 
 
 def test_missing_placement_raises_error() -> None:
     outcome = run(
-        DecentralizedSGD(rounds=3, deadline=8.0, places="links"), faults=FaultPlan(drop=1.0, only=("PeerPlaces",))
+        DecentralizedSGD(rounds=3, deadline=8.0, placement="links"), faults=FaultPlan(drop=1.0, only=("PeerPlaces",))
     )
     assert {failure.party for failure in outcome.failures} == {*PEERS[1:]}
     assert "timed out waiting for the peer placement from peer-0" in str(outcome.failures[0].error)
@@ -110,4 +112,4 @@ def test_latency_placement_runs_over_network() -> None:
     """With identical data on a ring, the models do not depend on the placement."""
     (x, y), names = regression((8,)).arrays[0], PEERS[:4]
     data = SmallData([(x, y)] * 4, names)
-    laws.runs_over_a_network(Plan(DecentralizedSGD(rounds=2, places="links", deadline=20.0), Linear()), data)
+    laws.runs_over_a_network(Plan(DecentralizedSGD(rounds=2, placement="links", deadline=20.0), Linear()), data)

@@ -133,7 +133,7 @@ CASES: Mapping[str, Case] = {
         GradientTracking,
         reference_tracking,
         frozenset({TrackedModel}),
-        (Ring(), Exponential(one_at_a_time=True), MixedRadix()),
+        (Ring(), Exponential(one_peer=True), MixedRadix()),
     ),
     "exact diffusion": Case(ExactDiffusion, reference_diffusion, frozenset({CorrectedModel}), (Ring(), Star())),
     "d2": Case(D2, reference_d2, frozenset({CorrectedModel}), (Ring(2), Star())),
@@ -141,7 +141,7 @@ CASES: Mapping[str, Case] = {
         PushSum,
         reference_push_sum,
         frozenset({RunningSum, SumTaken}),
-        (RandomTargets(2), Star(), Exponential(one_at_a_time=True)),
+        (RandomTargets(2), Star(), Exponential(one_peer=True)),
     ),
     "choco": Case(choco, reference_d_psgd, frozenset({CodedModel}), (Ring(), ErdosRenyi(0.5, redraw=True))),
 }
@@ -213,7 +213,7 @@ def test_forecast_uses_each_methods_mixing_matrix() -> None:
     assert "slows that down" in slow
     assert DecentralizedSGD(rounds=1, byzantine=1).forecast(6) == ""
     assert "exact mean of their models after 3 rounds" in PushSum(
-        rounds=1, topology=Exponential(one_at_a_time=True)
+        rounds=1, topology=Exponential(one_peer=True)
     ).forecast(8)
 
 
@@ -229,14 +229,12 @@ def test_trackers_average_to_mean_gradient_step() -> None:
 @pytest.mark.parametrize(
     ("method", "kind"), [(PushSum, RunningSum), (GoSGD, RunningSum), (ExactDiffusion, CorrectedModel)]
 )
-@pytest.mark.parametrize("private", [None, hs.learners.DPSGDConfig(1.0, bound=1.0)])
+@pytest.mark.parametrize("private", [None, hs.learners.DPSGDConfig(1.0, max_grad_norm=1.0)])
 def test_dp_update_is_not_released_twice_after_restart(method: Any, kind: Any, private: Any) -> None:
     """The interrupted attempt may have released it. Without DP the round is simply repeated."""
     data = hs.data.arrays(np.eye(9, 2), np.arange(9) % 2).partition(hs.data.IID(), parties=3, test=0.0)
     program = (
-        method(rounds=5, steps=None, deadline=1.0)
-        .roles(hs.learners.Softmax(private=private), hs.mean())["peer"]
-        .program
+        method(rounds=5, steps=None, deadline=1.0).roles(hs.learners.Softmax(dp_sgd=private), hs.mean())["peer"].program
     )
 
     def interrupt(to: str, message: Message) -> Any:
@@ -304,7 +302,7 @@ TRUE_MEAN = (initial_models() - gradient_steps(initial_models())).mean(axis=0)
     late=st.floats(0.0, 3 * DEADLINE),
     duplicate=st.floats(0.0, 1.0),
     seed=st.integers(0, 10**6),
-    topology=st.sampled_from([RandomTargets(), Ring(), Exponential(one_at_a_time=True), Star()]),
+    topology=st.sampled_from([RandomTargets(), Ring(), Exponential(one_peer=True), Star()]),
     method=st.sampled_from([PushSum, GoSGD]),
 )
 def test_message_loss_conserves_mass(
@@ -340,7 +338,7 @@ def test_isolated_peers_keep_their_weight() -> None:
 
 def test_crashed_peer_takes_little_mass() -> None:
     faults = FaultPlan(delay=(0.1, 0.1), crashes=(Crash("peer-2", 1.05),))
-    outcome = run(PushSum(rounds=25, topology=Exponential(one_at_a_time=True), deadline=DEADLINE), faults=faults)
+    outcome = run(PushSum(rounds=25, topology=Exponential(one_peer=True), deadline=DEADLINE), faults=faults)
     assert outcome.error is None
     masses = [
         state.mass.array[-1]
@@ -441,7 +439,7 @@ def test_choco_consensus_rate_follows_step_size() -> None:
         (lambda: D2(rounds=1).forecast(2_000), "at most 1,000 peers, not 2,000; use ExactDiffusion"),
         (lambda: choco(rounds=1, pace=1.1), "at most 1"),
         (lambda: choco(rounds=1, codec=hs.mean()), "Choco.codec"),
-        (lambda: choco(rounds=1, topology=Exponential(one_at_a_time=True)).forecast(6), "undirected"),
+        (lambda: choco(rounds=1, topology=Exponential(one_peer=True)).forecast(6), "undirected"),
         (lambda: ExactDiffusion(rounds=1, topology=MixedRadix()).forecast(6), "static"),
         (lambda: GradientTracking(rounds=1, topology=RandomTargets()).forecast(6), "push_sum"),
     ],

@@ -17,13 +17,13 @@ ROUNDS = 6
 METHODS = {
     "d_psgd": lambda rounds: hs.decentralized.DecentralizedSGD(rounds=rounds, evaluate_every=1),
     "d_psgd, one peer per round": lambda rounds: hs.decentralized.DecentralizedSGD(
-        rounds=rounds, topology=Exponential(one_at_a_time=True)
+        rounds=rounds, topology=Exponential(one_peer=True)
     ),
     "gradient_tracking": lambda rounds: GradientTracking(rounds=rounds),
     "exact_diffusion": lambda rounds: ExactDiffusion(rounds=rounds),
     "d2": lambda rounds: D2(rounds=rounds, topology=Ring(2)),
-    "push_sum": lambda rounds: PushSum(rounds=rounds, topology=Exponential(one_at_a_time=True)),
-    "choco": lambda rounds: Choco(rounds=rounds, codec=hs.quantize(8), pace=0.5),
+    "push_sum": lambda rounds: PushSum(rounds=rounds, topology=Exponential(one_peer=True)),
+    "choco": lambda rounds: Choco(rounds=rounds, codec=hs.quantize(8), gamma=0.5),
     "gosgd": lambda rounds: GoSGD(rounds=rounds),
 }
 

@@ -38,7 +38,7 @@ from hansa.errors import ConfigError
 
 STATIC: list[Topology] = [
     Ring(),
-    Ring(reach=3),
+    Ring(neighbors_per_side=3),
     Torus(),
     Grid(),
     Complete(),
@@ -46,10 +46,10 @@ STATIC: list[Topology] = [
     Exponential(),
     ErdosRenyi(0.7, seed=3),
     SmallWorld(seed=4),
-    SmallWorld(reach=1, rewire=0.2, seed=1),
+    SmallWorld(neighbors_per_side=1, rewire=0.2, seed=1),
 ]
 TIME_VARYING: list[Topology] = [MixedRadix(), RandomPairs(), ErdosRenyi(0.3, redraw=True)]
-DIRECTED: list[Topology] = [Exponential(one_at_a_time=True)]
+DIRECTED: list[Topology] = [Exponential(one_peer=True)]
 
 
 @given(topology=st.sampled_from(STATIC + TIME_VARYING + DIRECTED), peers=st.integers(1, 40), round=st.integers(1, 50))
@@ -108,7 +108,7 @@ def test_known_spectral_gaps() -> None:
 
 
 EXACT: list[tuple[Topology, int, int]] = [
-    (Exponential(one_at_a_time=True), 64, 6),
+    (Exponential(one_peer=True), 64, 6),
     (Hypercube(), 64, 6),
     (MixedRadix(), 64, 6),
     (MixedRadix(), 60, 4),
@@ -141,7 +141,7 @@ def test_mixed_radix_degree_is_below_largest_prime_factor(peers: int, round: int
 def test_hypercube_rejects_non_power_of_two() -> None:
     with pytest.raises(ConfigError, match="not a power of 2; use MixedRadix"):
         Hypercube().graph(12, 1)
-    assert consensus_error(Exponential(one_at_a_time=True), 12)[1] > 0
+    assert consensus_error(Exponential(one_peer=True), 12)[1] > 0
 
 
 def test_forecast_matches_observed_consensus() -> None:
@@ -181,7 +181,7 @@ def test_edge_density_matches_probability() -> None:
 
 
 def test_small_world_interpolates_ring_and_random_graph() -> None:
-    ring, small = (mixing_matrix(t.graph(40, 1)) for t in (Ring(reach=2), SmallWorld(rewire=0.3, seed=2)))
+    ring, small = (mixing_matrix(t.graph(40, 1)) for t in (Ring(neighbors_per_side=2), SmallWorld(rewire=0.3, seed=2)))
     assert spectral_gap(small) > 2 * spectral_gap(ring)
     assert np.count_nonzero(small) == np.count_nonzero(ring), "rewiring keeps the number of edges"
 

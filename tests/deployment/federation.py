@@ -76,7 +76,7 @@ PATIENCE = 120.0
 DATA = "iris"
 """The dataset name that nodes bind."""
 ANYTHING = Policy(
-    protocols=("*",), learners=("*",), submitters=("*",), data=("*",), servers=("*",), min_parties=1,
+    protocols=("*",), learners=("*",), submitters=("*",), data=("*",), aggregators=("*",), min_parties=1,
     approval="automatic", min_key_level="toy", expressions="any", allow_shared_noise=True,
 )  # fmt: skip
 PLAN = """
@@ -405,7 +405,7 @@ async def federation(
     data: FederatedData | None = None,
     *,
     policy: Policy = ANYTHING,
-    limits: NodeLimits = NodeLimits(runs_at_once=8),  # noqa: B008 - a value
+    limits: NodeLimits = NodeLimits(max_concurrent_runs=8),  # noqa: B008 - a value
     hub: HubSettings | None = None,
     processes: bool = False,
     start: Sequence[str] | None = None,

@@ -30,7 +30,7 @@ def test_state_survives_crashes_of_a_worker_and_a_node(tmp_path, monkeypatch, re
         return NodeSettings(data={DATA: binding}, policy=replace(ANYTHING, code=CODE))
 
     async def scenario():
-        hub = HubSettings(policy=HubPolicy(code=CODE))
+        hub = HubSettings(policy=HubPolicy(allowed_imports=CODE))
         async with federation(tmp_path / "homes", iris(3), processes=True, start=(), hub=hub) as fed:
             await fed.stop_hub()
             await fed.start_hub(hub)  # without the central test set

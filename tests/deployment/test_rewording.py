@@ -49,7 +49,7 @@ def test_approval_standby_and_busy_are_told_apart_across_restarts(tmp_path):
         await fed.until(lambda: fed.hub.nodes() == 3)
 
     async def scenario():
-        hub = HubSettings(limits=HubLimits(runs_at_once=1))
+        hub = HubSettings(limits=HubLimits(max_concurrent_runs=1))
         async with federation(tmp_path, iris(3), limits=ONE_SLOT, hub=hub, start=OTHERS) as fed:
             owner = await ask_owner_of_third(fed)
             waiting = await submit_unapproved(fed, ONE_ROUND)

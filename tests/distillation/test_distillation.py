@@ -52,14 +52,14 @@ def train_locally(data: hs.data.FederatedData, party: int, trainings: int, learn
 
 def test_fedmd_with_one_party_is_local_training() -> None:
     data = parties(1)
-    run = simulate(FedMD(rounds=3, generated=20, distillation=DISTILLATION), data=data)
+    run = simulate(FedMD(rounds=3, synthetic_examples=20, distillation=DISTILLATION), data=data)
     np.testing.assert_allclose(run.personal(data.names[0]).flat, train_locally(data, 0, 4).flat, atol=1e-5)
 
 
 def test_fedmd_resumes_personal_models_from_earlier_run() -> None:
     frozen = replace(SMALL, optimizer=hs.SGD(1e-30))
-    first = simulate(FedMD(rounds=1, generated=20))
-    second = simulate(FedMD(rounds=1, generated=20), learner=frozen, inputs={"model": first})
+    first = simulate(FedMD(rounds=1, synthetic_examples=20))
+    second = simulate(FedMD(rounds=1, synthetic_examples=20), learner=frozen, inputs={"model": first})
     for name in DATA.names:
         np.testing.assert_allclose(
             second.personal(name).flat, first.personal(name).flat, atol=0.02
@@ -67,18 +67,18 @@ def test_fedmd_resumes_personal_models_from_earlier_run() -> None:
 
 
 def test_feddf_without_distillation_is_fedavg() -> None:
-    run = simulate(FedDF(rounds=3, generated=20, distillation=Distillation(epochs=0)))
+    run = simulate(FedDF(rounds=3, synthetic_examples=20, distillation=Distillation(epochs=0)))
     plain = hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=4), SMALL), DATA, progress=False)
     assert run.params is not None and plain.params is not None
     np.testing.assert_allclose(run.params.flat, plain.params.flat, atol=1e-6)
-    distilled = simulate(FedDF(rounds=3, generated=20)).params
+    distilled = simulate(FedDF(rounds=3, synthetic_examples=20)).params
     assert distilled is not None and not np.allclose(distilled.flat, plain.params.flat, atol=1e-3)
 
 
 @pytest.mark.parametrize("flipped", [1.0, -3.0], ids=["honest", "byzantine"])
 def test_one_shot_distils_the_mean_logits(flipped: float) -> None:
     attacks = [SignFlip(parties=("client-2",), scale=-flipped)] if flipped < 0 else []
-    run = simulate(OneShot(generated=20, distillation=DISTILLATION), hs.mean("uniform"), attacks=attacks)
+    run = simulate(OneShot(synthetic_examples=20, distillation=DISTILLATION), hs.mean("uniform"), attacks=attacks)
     x = load_public_dataset(FakeParty("client-0", data=DATA.shard(0)), 20)
     factors = [1.0, 1.0, flipped, 1.0]
     mean = np.mean(
@@ -94,14 +94,14 @@ def test_one_shot_distils_the_mean_logits(flipped: float) -> None:
 @pytest.mark.parametrize(
     ("attack", "pattern"),
     [
-        (ALIE(parties=1, deviations=1.5), "ALIE needs more than its own party's scores"),
+        (ALIE(parties=1, z=1.5), "ALIE needs more than its own party's scores"),
         (DynamicLabelFlip(parties=1), "DynamicLabelFlip needs more than its own party's scores"),
-        (LabelFlip(parties=1, first=2), "data poisoning applies to all rounds or none"),
+        (LabelFlip(parties=1, start_round=2), "data poisoning applies to all rounds or none"),
     ],
 )
 def test_attacks_that_do_not_apply_to_logits_are_rejected(attack: Attack, pattern: str) -> None:
     with pytest.raises(ConfigError, match=pattern):
-        simulate(FedMD(rounds=2, generated=20), attacks=[attack])
+        simulate(FedMD(rounds=2, synthetic_examples=20), attacks=[attack])
 
 
 def test_distillation_follows_gradient_of_softened_cross_entropy() -> None:
@@ -132,7 +132,9 @@ def test_heterogeneous_models_learn_classes_they_lack() -> None:
     }
     plain = MLP(hidden=(8,), classes=3, epochs=10)
     config = Distillation(epochs=10, optimizer=hs.Adam(0.01))
-    run = simulate(FedMD(rounds=3, generated=100, learners=learners, distillation=config), data=data, learner=plain)
+    run = simulate(
+        FedMD(rounds=3, synthetic_examples=100, learners=learners, distillation=config), data=data, learner=plain
+    )
     test = blobs(300, seed=9).all_rows
     for index, name in enumerate(data.names):
         learner = learners.get(name, plain)
@@ -170,7 +172,7 @@ class CorruptLogits(ClientStage[Update, Update]):
 @pytest.mark.slow(except_for=["huge"])
 @pytest.mark.parametrize("lie", CORRUPTIONS)
 def test_byzantine_teacher_poisons_the_mean_but_not_the_median(lie: str) -> None:
-    protocol = OneShot(generated=60, distillation=Distillation(epochs=20, optimizer=hs.Adam(0.03)))
+    protocol = OneShot(synthetic_examples=60, distillation=Distillation(epochs=20, optimizer=hs.Adam(0.03)))
     learner = replace(SMALL, epochs=25, optimizer=hs.Adam(0.05))
     robust = simulate(protocol, CorruptLogits(lie) | hs.median(), learner=learner)
     assert robust.metrics["test_accuracy"] > 0.85
@@ -190,7 +192,7 @@ def test_secure_aggregation_of_logits_matches_mean(kind: Any) -> None:
 
 def test_logit_noise_matches_accounting() -> None:
     protocol, noisy = (
-        OneShot(generated=400, distillation=DISTILLATION),
+        OneShot(synthetic_examples=400, distillation=DISTILLATION),
         hs.clip(2.0) | hs.mean("uniform") | hs.gaussian(100.0),
     )
     scores = simulate(protocol, noisy).states["server"].scores.array  # type: ignore[attr-defined]
@@ -201,11 +203,11 @@ def test_logit_noise_matches_accounting() -> None:
 
 
 def test_fedmd_sends_no_model_and_declares_its_logits() -> None:
-    plan = hs.Plan(FedMD(rounds=2, generated=7, distillation=DISTILLATION), SMALL)
+    plan = hs.Plan(FedMD(rounds=2, synthetic_examples=7, distillation=DISTILLATION), SMALL)
     received: dict[str, set[type[Message]]] = {"server": {Contribution, SiteEvaluation}, "client": {Lesson}}
     laws.discloses_only(plan, DATA, received)
     with pytest.raises(AssertionError, match="holds the update of"):  # FedDF does send models, and the check detects it
-        laws.discloses_only(hs.Plan(FedDF(rounds=1, generated=1), SMALL), DATA, received)
+        laws.discloses_only(hs.Plan(FedDF(rounds=1, synthetic_examples=1), SMALL), DATA, received)
     disclosure = next(entry for entry in statement(plan).disclosures if entry.message == "Contribution")
     assert disclosure.discloses.startswith("one party's scores for the public examples")
     assert any("model extraction" in threat for threat in statement(plan).threats)
@@ -220,7 +222,7 @@ def test_final_evaluation_does_no_unaccounted_training() -> None:
     for round in (2, 3):  # a server may repeat the request
         lesson = Lesson(round, 3, hash_dataset(x))
         me = FakeParty("client-0", received=[("server", lesson)], data=local, saved=OwnModel(1, model, bytes(32)))
-        me.run(FedMD(rounds=1, generated=9).roles(DP_LEARNER, hs.mean())["client"].program)
+        me.run(FedMD(rounds=1, synthetic_examples=9).roles(DP_LEARNER, hs.mean())["client"].program)
         assert isinstance(me.saved, OwnModel) and me.saved.round == round and me.saved.params.equals(model)
 
 
@@ -239,9 +241,9 @@ def test_per_party_learners_cannot_weaken_dp(weaker: MLP) -> None:
 
 
 PROTOCOLS: list[Distilling] = [
-    FedMD(rounds=2, generated=7, distillation=DISTILLATION, deadline=10.0),
-    FedDF(rounds=2, generated=7, distillation=DISTILLATION, deadline=10.0),
-    OneShot(generated=7, distillation=DISTILLATION, deadline=10.0),
+    FedMD(rounds=2, synthetic_examples=7, distillation=DISTILLATION, deadline=10.0),
+    FedDF(rounds=2, synthetic_examples=7, distillation=DISTILLATION, deadline=10.0),
+    OneShot(synthetic_examples=7, distillation=DISTILLATION, deadline=10.0),
 ]
 
 
@@ -277,7 +279,7 @@ def test_public_dataset_loads_from_source() -> None:
     ],
 )
 def test_mismatched_client_raises_and_withdraws(lesson: dict[str, Any], pattern: str) -> None:
-    protocol = FedMD(rounds=1, generated=9)
+    protocol = FedMD(rounds=1, synthetic_examples=9)
     x = load_public_dataset(FakeParty("client-0", data=DATA.shard(0)), 9)
     task = Lesson(**{"round": 1, "classes": 3, "public": hash_dataset(x), **lesson})
     me = FakeParty("client-0", received=[("server", task)], data=DATA.shard(0))
@@ -297,8 +299,13 @@ def test_unsupported_plans_are_rejected() -> None:
         hs.Plan(FedMD(rounds=1), SMALL, hs.fed_mgda())
     for protocol, learner, data, pattern in [
         (FedMD(rounds=1), SMALL, DATA, "'server' has no public examples: set public="),
-        (FedMD(rounds=1, generated=3, learners={"nord": SMALL}), SMALL, DATA, "learners: no party is named 'nord'"),
-        (OneShot(generated=3), Linear(), DATA, "needs class logits"),
+        (
+            FedMD(rounds=1, synthetic_examples=3, learners={"nord": SMALL}),
+            SMALL,
+            DATA,
+            "learners: no party is named 'nord'",
+        ),
+        (OneShot(synthetic_examples=3), Linear(), DATA, "needs class logits"),
     ]:
         with pytest.raises((ConfigError, DataError), match=pattern):
             simulate(protocol, data=data, learner=learner)

@@ -104,6 +104,6 @@ def test_runs_over_network() -> None:
 
 
 def test_dp_sgd_is_rejected() -> None:
-    private = Softmax(classes=3, private=hs.learners.DPSGDConfig(noise_multiplier=1.0))
+    private = Softmax(classes=3, dp_sgd=hs.learners.DPSGDConfig(noise_multiplier=1.0))
     with pytest.raises(PlanError, match="remove 'dp_sgd'"):
         plan(private)

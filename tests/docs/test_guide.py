@@ -30,13 +30,13 @@ def test_tables_list_every_registered_name(group: str, page: str) -> None:
 @pytest.mark.parametrize("group", ["stages", "learners", "samplings", "sources"])
 def test_generated_reference_lists_every_registered_name(group: str) -> None:
     headings = set(re.findall(r"^### `(\w+)`$", render_group(group), re.MULTILINE))
-    assert {registry.standard_name(group, name) for name in registry.names(group)} <= headings
+    assert set(registry.names(group)) <= headings
 
 
 def test_reference_gives_each_query_its_name_in_a_plan() -> None:
     page = render_group("queries")
     for name in registry.names("queries"):
-        section = page.split(f"### `{registry.standard_name('queries', name)}`")[1].split("###")[0]
+        section = page.split(f"### `{name}`")[1].split("###")[0]
         assert f"`hansa.analytics.{registry.find('queries', name).__name__}`" in section
 
 

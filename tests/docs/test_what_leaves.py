@@ -156,7 +156,7 @@ def test_simulated_sites_send_only_what_the_table_lists(folder, job, layout):
 
 
 def get_protocol_name(plan):
-    return registry.standard_name("protocols", tomllib.loads(plan.to_toml())["protocol"]["name"])
+    return tomllib.loads(plan.to_toml())["protocol"]["name"]
 
 
 @pytest.mark.slow

@@ -82,7 +82,9 @@ def test_every_route_predicts_alike(source, learner_name, tmp_path: Path):
     data = hs.data.load(f"csv:{tmp_path / 'train.csv'}", target="ill", party="site", **SOURCES[source])
     data, party = data.partition(hs.data.ByColumn("site")), "a" * (SOURCES[source].get("standardize") == "party")
     protocol = (
-        hs.horizontal.FederatedGBDT(rounds=3, shown=True) if learner_name == "trees" else hs.FedAvg(rounds=2, cohort=2)
+        hs.horizontal.FederatedGBDT(rounds=3, reveal_histograms=True)
+        if learner_name == "trees"
+        else hs.FedAvg(rounds=2, cohort=2)
     )
     run = hs.simulate(hs.Plan(protocol, make_learner()), data, folder=tmp_path / "run").raise_if_failed()
     saved = hs.read_run(run.folder)

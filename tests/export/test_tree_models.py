@@ -44,10 +44,10 @@ def load_booster(model: bytes) -> Any:
 )
 def test_xgboost_and_lightgbm_match_learner(loss: Any, y: Any) -> None:
     """Covers missing values, values equal to a threshold, and values outside the training range."""
-    model = GradientBoosting(rounds=6, depth=3, loss=loss, min_samples_leaf=5, bins=16).train(X, y)
+    model = GradientBoosting(rounds=6, max_depth=3, loss=loss, min_samples_leaf=5, max_bins=16).train(X, y)
     edges = tuple(np.resize(edges, 14) if len(edges) else np.zeros(14) for edges in model.bins.edges)
     params = encode_trees(Trees(model.loss, Bins(16, edges), model.start, model.trees))
-    learner = BoostedTrees(loss=loss, bins=16)
+    learner = BoostedTrees(loss=loss, max_bins=16)
     at_edges = np.stack([column[:14] for column in edges], axis=1)
     table = np.concatenate([X, at_edges, [[3e38] * 4, [-3e38] * 4, [np.nan] * 4]]).astype(np.float32)
     predicted = load_booster(to_xgboost(learner, params)).predict(xgboost.DMatrix(table))
@@ -66,7 +66,8 @@ def test_exported_trees_accept_unscaled_features(tmp_path: Path) -> None:
         hs.data.IID(), parties=2
     )
     plan = hs.Plan(
-        hs.FederatedGBDT(rounds=3, bagging=True, shown=True), BoostedTrees(depth=2, bins=8, learning_rate=0.5)
+        hs.FederatedGBDT(rounds=3, bagging=True, reveal_histograms=True),
+        BoostedTrees(max_depth=2, max_bins=8, learning_rate=0.5),
     )
     hs.simulate(plan, data, folder=tmp_path / "run").raise_if_failed()
     saved = hs.read_run(tmp_path / "run")

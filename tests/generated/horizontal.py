@@ -285,15 +285,15 @@ def fit_xgboost(target, table, x=None):
 def plan_trees(learner, parties=3):
     rate, depth = TREES["learning_rate"], TREES["depth"]
     if learner in ("log_loss", "squared_error"):
-        trees = hs.learners.BoostedTrees(loss=learner, depth=depth, learning_rate=rate, least_rows=2)
-        return hs.Plan(hs.FederatedGBDT(rounds=TREES["rounds"], shown=True), trees)
+        trees = hs.learners.BoostedTrees(loss=learner, max_depth=depth, learning_rate=rate, min_samples_leaf=2)
+        return hs.Plan(hs.FederatedGBDT(rounds=TREES["rounds"], reveal_histograms=True), trees)
     if learner == "xgboost":
         trees = hs.learners.XGBoost({"objective": "binary:logistic", "eta": rate, "max_depth": depth})
     else:
         trees = hs.learners.LightGBM(
             {"objective": "binary", "learning_rate": rate, "max_depth": depth, "min_data_in_leaf": 5}
         )
-    return hs.Plan(hs.FederatedGBDT(rounds=TREES["rounds"], bagging=True, shown=True), trees)
+    return hs.Plan(hs.FederatedGBDT(rounds=TREES["rounds"], bagging=True, reveal_histograms=True), trees)
 
 
 for _name, _target in (("log_loss", "event"), ("squared_error", "amount")):

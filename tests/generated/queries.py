@@ -39,7 +39,7 @@ def query(name, columns, oracle, target="event", **settings):
             data = table.load_parties(folder, shown, target=target, missing=missing, encode=None)
 
             def ask(query):
-                protocol = analytics.Analysis(query=query, least_rows=1)
+                protocol = analytics.Analysis(query=query, min_rows=1)
                 plan = hs.Plan(protocol, aggregation=hs.clip(1.0) | hs.secure_sum())
                 return Answer(hs.simulate(plan, data).raise_if_failed().results["server"])
 
@@ -144,7 +144,7 @@ _RELATIVE = dict.fromkeys(("large_offset", "dates", "shift"), "the sketch's erro
 @query("quantile_sketch", XZ, _quantiles_of, tolerance=0.021, exempt=_RELATIVE)
 def _quantile_sketch(table, ask):
     scales = [table.scale(column) for column in XZ]
-    sketch = analytics.QuantileSketch(_names(table), SHARES, smallest=1e-4 * min(scales), largest=1e3 * max(scales))
+    sketch = analytics.QuantileSketch(_names(table), SHARES, min_value=1e-4 * min(scales), max_value=1e3 * max(scales))
     return {"quantiles": _decode_rows(table, ask(sketch))}
 
 

@@ -171,7 +171,7 @@ def test_weight_equals_duplicated_row(name, tmp_path_factory):
 
 
 PERSONALIZED = {
-    "ditto": lambda: hs.Ditto(rounds=4, cohort=3, pull=0.01),
+    "ditto": lambda: hs.Ditto(rounds=4, cohort=3, lam=0.01),
     "ifca": lambda: hs.IFCA(rounds=6, cohort=3, clusters=2),
     "fedper": lambda: hs.FedPer(rounds=12, cohort=3),
 }

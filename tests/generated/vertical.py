@@ -123,7 +123,7 @@ def _train(make, target, missing, table, folder):
 
 def make_secureboost(loss):
     return vertical.SecureBoost(
-        trees=hs.learners.GradientBoosting(**TREES, loss=loss, least_rows=2), test=0.0, **FAST_KEYS
+        trees=hs.learners.GradientBoosting(**TREES, loss=loss, min_samples_leaf=2), test=0.0, **FAST_KEYS
     )
 
 
@@ -205,7 +205,7 @@ SUBJECTS["joint_correlation"] = Subject(
 
 
 def _split(table, folder):
-    protocol = vertical.SplitLearning(epochs=5, batch_size=1000, hide_labels="none", test=0.0)
+    protocol = vertical.SplitLearning(epochs=5, batch_size=1000, label_defense="none", test=0.0)
     return {"loss": simulate(protocol, load_roles(table, folder, "event"), folder).metrics["train_loss"]}
 
 

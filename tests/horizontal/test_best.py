@@ -23,7 +23,7 @@ STABLE = hs.learners.Softmax(optimizer=hs.SGD(0.01), batch_size=10)
 PROTOCOLS: dict[str, Callable[..., Any]] = {
     "fedavg": lambda **more: hs.FedAvg(rounds=8, cohort=4, **more),
     "cyclic": lambda **more: Cyclic(rounds=8, **more),
-    "fedbuff": lambda **more: hs.FedBuff(rounds=9, concurrency=4, buffer=2, **more),
+    "fedbuff": lambda **more: hs.FedBuff(rounds=9, concurrency=4, buffer_size=2, **more),
 }
 
 

@@ -63,7 +63,7 @@ def rounds(kind: type[Synchronous], **fixed: Any) -> Make:
 
 def fedbuff(cohort: int = 4, over_selection: float = 1.0, **more: Any) -> FedBuff:
     defaults = {"rounds": 6, "deadline": DEADLINE, "evaluation": QUIET, "max_staleness": 3, **more}
-    return FedBuff(concurrency=cohort, buffer=max(1, cohort // 2), **defaults)
+    return FedBuff(concurrency=cohort, buffer_size=max(1, cohort // 2), **defaults)
 
 
 SYNCHRONOUS: Mapping[str, Make] = {

@@ -86,7 +86,7 @@ def test_matches_algorithm_1(weighted: bool, rate: float, momentum: float) -> No
 
 def test_full_buffer_without_stragglers_matches_fedavg() -> None:
     data = regression([8, 12, 9])
-    buffered = run(FedBuff(rounds=5, concurrency=3, buffer=3, evaluation=QUIET), data)
+    buffered = run(FedBuff(rounds=5, concurrency=3, buffer_size=3, evaluation=QUIET), data)
     rounds = run(FedAvg(rounds=5, cohort=3, evaluation=QUIET), data)
     np.testing.assert_allclose(model(buffered), model(rounds), rtol=0, atol=TOLERANCE)
 
@@ -108,7 +108,7 @@ def test_reaches_target_sooner_than_fedavg() -> None:
         devices=devices,
     )
     buffered = run(
-        FedBuff(rounds=2000, concurrency=8, buffer=3, evaluation=evaluation, stop=stop),
+        FedBuff(rounds=2000, concurrency=8, buffer_size=3, evaluation=evaluation, stop=stop),
         data, learner=learner, devices=devices,
     )  # fmt: skip
     for outcome in (synchronous, buffered):

@@ -146,13 +146,13 @@ def test_perfedavg_matches_paper(kind: Any, parts: int) -> None:
 def test_perfedavg_personalizes_with_one_gradient_step() -> None:
     learner: Any = hs.learners.Linear(dtype="float64", optimizer=hs.SGD(0.05))
     settings: Any = {"rounds": 5, "cohort": 5}
-    outcome = run(hs.PerFedAvg(inner_rate=0.2, batch_size=3, **settings), DATA, learner)
+    outcome = run(hs.PerFedAvg(inner_learning_rate=0.2, batch_size=3, **settings), DATA, learner)
     plain = run(hs.FedAvg(**settings), DATA, learner)
     assert outcome.metrics["party_loss_mean"] < plain.metrics["party_loss_mean"]
     train, personalized = DATA.shard(0).train, outcome.personal(DATA.names[0], DATA.shard(0).train)
     adapted = model(outcome) - 0.2 * learner.gradient(outcome.params, train)
     np.testing.assert_allclose(personalized.flat, adapted, atol=1e-12)
-    private = hs.learners.Softmax(private=hs.learners.DPSGDConfig(1.0, bound=1.0))
+    private = hs.learners.Softmax(dp_sgd=hs.learners.DPSGDConfig(1.0, max_grad_norm=1.0))
     with pytest.raises(PlanError, match=r"its own gradients in each local step.* with dp_sgd"):
         hs.Plan(hs.PerFedAvg(rounds=1, cohort=1), private)
 

@@ -53,7 +53,7 @@ SETTINGS: Any = {"rounds": ROUNDS, "cohort": PARTIES}
 
 
 def test_ditto_matches_fedavg_globally_and_local_training_at_zero_pull() -> None:
-    ditto, fedavg = run(hs.Ditto(pull=0.0, **SETTINGS)), run(hs.FedAvg(**SETTINGS))
+    ditto, fedavg = run(hs.Ditto(lam=0.0, **SETTINGS)), run(hs.FedAvg(**SETTINGS))
     np.testing.assert_array_equal(ditto.params.flat, fedavg.params.flat)
     first = MLP.init(Key.root(SEED).child("server/init"), DATA.example)
     for index in range(PARTIES):
@@ -66,7 +66,7 @@ def test_ditto_minimizes_its_personalized_objective() -> None:
     """For a quadratic loss with Hessian ``A``, ``v = (A + pull)^-1 (A b + pull w)``."""
     data = hs.testing.regression((12, 9))
     learner: Any = hs.testing.LeastSquares(optimizer=hs.SGD(0.2), batch_size=12, epochs=400)
-    plan = hs.Plan(hs.Ditto(rounds=1, cohort=2, pull=0.7), learner)
+    plan = hs.Plan(hs.Ditto(rounds=1, cohort=2, lam=0.7), learner)
     actual = hs.simulate(plan, data, seed=SEED).raise_if_failed()
     received = learner.init(Key.root(SEED).child("server/init"), data.example).flat
     train = data.shard(0).train
@@ -126,7 +126,7 @@ def test_fedrep_trains_head_then_body() -> None:
         np.testing.assert_allclose(outcome.params[part], first[part] if part in head else after_body[part], rtol=1e-12)  # type: ignore[index]
 
 
-@pytest.mark.parametrize("protocol", [hs.FedPer(**SETTINGS), hs.FedRep(**SETTINGS), hs.Ditto(**SETTINGS, pull=0.1)])
+@pytest.mark.parametrize("protocol", [hs.FedPer(**SETTINGS), hs.FedRep(**SETTINGS), hs.Ditto(**SETTINGS, lam=0.1)])
 def test_personalized_models_stay_local_and_lower_loss(protocol: Any) -> None:
     outcome = run(protocol, record=["server"])
     plain = run(hs.FedAvg(**SETTINGS))
@@ -149,9 +149,9 @@ def test_unsupported_configuration_is_rejected() -> None:
     with pytest.raises(
         PlanError, match=r"Ditto needs a custom starting point, .* Softmax does not support with dp_sgd"
     ):
-        hs.Plan(hs.Ditto(**SETTINGS), hs.learners.Softmax(private=hs.learners.DPSGDConfig(1.0, bound=1.0)))
+        hs.Plan(hs.Ditto(**SETTINGS), hs.learners.Softmax(dp_sgd=hs.learners.DPSGDConfig(1.0, max_grad_norm=1.0)))
     for diverging, pattern in [
-        (hs.Ditto(**SETTINGS, pull=30), r"Ditto diverges with lam 30 and learning rate 0\.1"),
+        (hs.Ditto(**SETTINGS, lam=30), r"Ditto diverges with lam 30 and learning rate 0\.1"),
         (hs.FedProx(**SETTINGS, mu=30), r"FedProx diverges with mu 30 and learning rate 0\.1"),
     ]:
         with pytest.raises(PlanError, match=pattern):
@@ -212,7 +212,7 @@ def test_fedbabu_freezes_head_until_fine_tuning() -> None:
     ending = replace(MLP, optimizer=DECAYING_SGD)
     first, outcome = (
         MLP.init(Key.root(SEED).child("server/init"), DATA.example),
-        run(hs.FedBABU(tuning_epochs=20, **SETTINGS), ending),
+        run(hs.FedBABU(finetune_epochs=20, **SETTINGS), ending),
     )
     names, personalized = first.layout.names, outcome.personal("p0", DATA.shard(0).train)
     for part in names:
@@ -236,13 +236,13 @@ def test_apfl_mixes_local_model_with_fedavg() -> None:
     """With ``share=1`` a client trains locally; otherwise its local model steps along the gradient at the mixture."""
     first, fully_local = (
         MLP.init(Key.root(SEED).child("server/init"), DATA.example),
-        run(hs.APFL(share=1.0, **SETTINGS)),
+        run(hs.APFL(alpha=1.0, **SETTINGS)),
     )
     np.testing.assert_array_equal(fully_local.params.flat, run(hs.FedAvg(**SETTINGS)).params.flat)
     np.testing.assert_allclose(fully_local.personal("p2").flat, train_locally(MLP, first, 2, number=1).flat, atol=1e-12)
 
     learner: Any = hs.learners.MLP((6,), dtype="float64", batch_size=100, optimizer=hs.SGD(0.1))
-    outcome, share = run(hs.APFL(share=0.3, rounds=2, cohort=PARTIES), learner), 0.3
+    outcome, share = run(hs.APFL(alpha=0.3, rounds=2, cohort=PARTIES), learner), 0.3
     models = [first, run(hs.FedAvg(rounds=1, cohort=PARTIES), learner).params, outcome.params]
     local = first.flat
     for received in models[:2]:
@@ -253,7 +253,7 @@ def test_apfl_mixes_local_model_with_fedavg() -> None:
 
 def test_apfl_learns_mixing_weight_by_gradient_descent() -> None:
     learner: Any = hs.learners.MLP((6,), dtype="float64", batch_size=100, optimizer=hs.SGD(0.1))
-    outcome = run(hs.APFL(share=0.3, adaptive=True, rounds=2, cohort=PARTIES), learner)
+    outcome = run(hs.APFL(alpha=0.3, adaptive=True, rounds=2, cohort=PARTIES), learner)
     state, data = outcome.states["p1"], DATA.shard(1).train
     assert isinstance(state, PartyState)
     first = MLP.init(Key.root(SEED).child("server/init"), DATA.example)
@@ -329,8 +329,8 @@ def test_clients_resume_personal_models_from_earlier_run() -> None:
 @pytest.mark.parametrize(
     ("protocol", "learner"),
     [
-        (hs.FedBABU(**SETTINGS, tuning_epochs=2), MLP),
-        (hs.PerFedAvg(**SETTINGS, inner_rate=0.3), hs.learners.Softmax(optimizer=DECAYING_SGD)),
+        (hs.FedBABU(**SETTINGS, finetune_epochs=2), MLP),
+        (hs.PerFedAvg(**SETTINGS, inner_learning_rate=0.3), hs.learners.Softmax(optimizer=DECAYING_SGD)),
         (hs.PFedMe(**SETTINGS, local_steps=2), hs.learners.Softmax()),
     ],
 )

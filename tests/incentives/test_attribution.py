@@ -156,7 +156,7 @@ def test_credits_are_independent_of_arrival_order() -> None:
 
 def test_secure_groups_split_their_credit_equally() -> None:
     data = regression((6,) * 9)
-    groups = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(1), groups=3, least=3)
+    groups = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(1), groups=3, min_group_size=3)
     plan = make_plan("shapley", groups, rounds=1, cohort=9)
     credits = hs.simulate(plan, data).raise_if_failed().history[1].credits
     assert len(credits) == 9

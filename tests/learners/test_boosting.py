@@ -18,7 +18,7 @@ from hansa.learners.boosting.binning import Bins
 from hansa.learners.boosting.grower import build_histograms
 
 Array = npt.NDArray[Any]
-SMALL = GradientBoosting(rounds=3, depth=3, min_samples_leaf=2, learning_rate=0.5)
+SMALL = GradientBoosting(rounds=3, max_depth=3, min_samples_leaf=2, learning_rate=0.5)
 
 
 def make_table(seed: int, rows: int = 60) -> tuple[Array, Array]:
@@ -197,7 +197,11 @@ def test_auc_matches_scikit_learn(missing: float) -> None:
 
     x, y = datasets.make_classification(6000, 10, n_informative=6, flip_y=0.1, random_state=1)
     x[np.random.default_rng(0).random(x.shape) < missing] = np.nan
-    predictions = GradientBoosting(rounds=50, leaves=31, depth=30, bins=256).train(x[:3000], y[:3000]).predict(x[3000:])
+    predictions = (
+        GradientBoosting(rounds=50, max_leaves=31, max_depth=30, max_bins=256)
+        .train(x[:3000], y[:3000])
+        .predict(x[3000:])
+    )
     baseline = HistGradientBoostingClassifier(max_iter=50, early_stopping=False).fit(x[:3000], y[:3000])
     reference = roc_auc_score(y[3000:], baseline.predict_proba(x[3000:])[:, 1])
     assert roc_auc_score(y[3000:], predictions) == pytest.approx(reference, abs=0.004)

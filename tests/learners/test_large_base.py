@@ -125,7 +125,7 @@ def test_digest_is_that_of_the_files_and_each_is_hashed_once(base, tmp_path):
 def test_server_with_only_the_config_warns_unless_the_plan_pins_the_digest(base, tmp_path):
     (tmp_path / "config").mkdir()
     shutil.copy(base / "config.json", tmp_path / "config")
-    party = LoRA(base=f"hf:{base}", fixed_a=True)
+    party = LoRA(base=f"hf:{base}", freeze_a=True)
     server = Torch(model=replace(party, base=f"hf:{tmp_path / 'config'}"))
     params = server.init(KEY, NEXT)
     assert "LoRA.digest" in server.describe_warnings(params, NEXT)

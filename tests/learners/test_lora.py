@@ -80,7 +80,7 @@ def test_base_must_be_listed_in_policy() -> None:
         LoRA(base="hf:distilgpt2@refs/pr/1")()  # anyone can open a pull request
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model=LoRA(base="hf:/etc")))
     assert summary_of(plan).code == ("hf:/etc",)
-    assert Policy(code=("hf:/etc", "hf:*")).code
+    assert Policy(allowed_imports=("hf:/etc", "hf:*")).code
 
 
 @pytest.mark.slow
@@ -267,6 +267,6 @@ def test_folding_protocols_work_and_need_linear_layers(bases: Path, tmp_path: Pa
 @pytest.mark.slow
 def test_dp_sgd_trains_adapters(bases: Path) -> None:
     private = DPSGDConfig(noise_multiplier=1.0)
-    lora_learner = Torch(model=LoRA(base=f"hf:{bases / 'llama'}", rank=2), batch_size=5, private=private)
+    lora_learner = Torch(model=LoRA(base=f"hf:{bases / 'llama'}", rank=2), batch_size=5, dp_sgd=private)
     params = lora_learner.init(KEY, NEXT)
     assert lora_learner.fit(params, NEXT, LocalWork(), Key.of_secret(bytes(32))).delta.array.any()

@@ -33,7 +33,7 @@ def compute_logits(model):
 )
 def test_default_targets_train_and_export_with_equal_outputs(name, classes, tmp_path):
     make_base(name).save_pretrained(tmp_path / "base")
-    run = train(LoRA(base=f"hf:{tmp_path / 'base'}", classes=classes, rank=2, fixed_a=name == "qwen"), classes)
+    run = train(LoRA(base=f"hf:{tmp_path / 'base'}", classes=classes, rank=2, freeze_a=name == "qwen"), classes)
     assert all(
         value.any() for key, value in run.params.tensors().items() if "lora_B" in key
     )  # none is in a dead branch
@@ -85,7 +85,7 @@ def test_dropout_acts_and_checkpointing_changes_nothing(tmp_path):
     assert np.abs(dropped - plain).max() > 1e-3
     assert np.abs(fit("plain", dropout=0.5) - plain).max() > 1e-3
     np.testing.assert_allclose(fit("dropout", checkpointing=True), dropped, atol=1e-6)
-    module, calls = LoRA(base=f"hf:{tmp_path / 'plain'}", classes=3, checkpointing=True)(), []
+    module, calls = LoRA(base=f"hf:{tmp_path / 'plain'}", classes=3, gradient_checkpointing=True)(), []
     module.model.get_base_model().bert.encoder.layer[0].intermediate.register_forward_pre_hook(
         lambda *_: calls.append(1)
     )
@@ -97,7 +97,9 @@ def test_dropout_acts_and_checkpointing_changes_nothing(tmp_path):
 @pytest.mark.parametrize(("name", "classes"), [("llama", 0), ("distilbert", 3)])
 def test_base_keeps_its_dtype_and_adapters_are_float32(name, classes, private, tmp_path):
     make_base(name).to(torch.bfloat16).save_pretrained(tmp_path)
-    run = train(LoRA(base=f"hf:{tmp_path}", classes=classes, checkpointing=not classes), classes, private=private)
+    run = train(
+        LoRA(base=f"hf:{tmp_path}", classes=classes, gradient_checkpointing=not classes), classes, private=private
+    )
     dtypes = {(p.requires_grad, p.dtype) for p in run.model().parameters()}
     assert dtypes == {(True, torch.float32), (False, torch.bfloat16)}
     assert all(value.any() for key, value in run.params.tensors().items() if "lora_B" in key)

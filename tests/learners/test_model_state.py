@@ -82,7 +82,7 @@ def test_noise_lets_no_change_through_and_each_party_carries_its_own():
         (hs.FedSAM(rounds=2, cohort=3), None),
         (hs.Ditto(rounds=2, cohort=3), None),
         (hs.IFCA(clusters=2, rounds=2, cohort=3), None),
-        (hs.FedBuff(rounds=2, concurrency=3, buffer=2), None),
+        (hs.FedBuff(rounds=2, concurrency=3, buffer_size=2), None),
         (EVERYONE, hs.quantize(4) | hs.mean()),
         (EVERYONE, hs.median()),
     ],

@@ -67,7 +67,7 @@ def test_program_equals_plain_training_and_runs_behind_secure_sum(name):
             np.testing.assert_allclose(federated.state_dict()[tensor], value, atol=1e-5, err_msg=tensor)
 
     protocol, data = hs.FedAvg(rounds=1, cohort=3), hs.data.local(PARTIES, loader=loader)
-    secure = simulate(protocol, hs.clip(5.0) | hs.secure_sum(weights="examples", most_examples=16), data, **settings)
+    secure = simulate(protocol, hs.clip(5.0) | hs.secure_sum(weights="examples", max_weight=16), data, **settings)
     clear = simulate(protocol, data=data, **settings)
     np.testing.assert_allclose(secure.raise_if_failed().params.flat, clear.params.flat, atol=1e-4)
 
@@ -257,7 +257,7 @@ def test_worker_processes_with_loader_workers_give_the_same_run():
     ("protocol", "calls"),
     [
         (hs.Cyclic(rounds=6), 2),
-        (hs.FedBuff(rounds=3, concurrency=3, buffer=3), 3),
+        (hs.FedBuff(rounds=3, concurrency=3, buffer_size=3), 3),
         (hs.decentralized.DecentralizedSGD(rounds=3, steps="epochs"), 3),
         (hs.horizontal.Hierarchical(rounds=2, edges=1, cohort=3, edge_rounds=2), 4),
     ],

@@ -19,7 +19,7 @@ X = np.random.default_rng(0).normal(size=(200, 4))
 
 def train(classes, learning_rate=0.3):
     y = X[:, :classes].argmax(axis=1)
-    trees = GradientBoosting(rounds=4, learning_rate=learning_rate, depth=3, bins=11).train(X, y)
+    trees = GradientBoosting(rounds=4, learning_rate=learning_rate, max_depth=3, max_bins=11).train(X, y)
     return decode_trees(encode_trees(trees), "log_loss"), y
 
 

@@ -31,9 +31,9 @@ LEARNERS: dict[str, Any] = {
     "mlp": MLP((4,), dtype="float64", batch_size=8, optimizer=MOMENTUM_SGD),
     "book": MLP((4,), dtype="float64", batch_size=8, optimizer=MOMENTUM_SGD, engine="book"),
     "adamw": MLP((4,), dtype="float64", batch_size=8, optimizer=AdamW(0.05, weight_decay=0.3)),
-    "torch": Torch(model=network, batch_size=8, optimizer=MOMENTUM_SGD, clip_gradient=0.5),
+    "torch": Torch(model=network, batch_size=8, optimizer=MOMENTUM_SGD, max_grad_norm=0.5),
     "torch, sequential": Torch(
-        model=network, batch_size=8, optimizer=MOMENTUM_SGD, clip_gradient=0.5, engine="sequential"
+        model=network, batch_size=8, optimizer=MOMENTUM_SGD, max_grad_norm=0.5, engine="sequential"
     ),
     "torch, adamw": Torch(model=network, batch_size=8, optimizer=AdamW(0.05, weight_decay=0.3)),
 }
@@ -89,7 +89,7 @@ def test_invalid_partial_training_is_rejected() -> None:
         learner.fit(params, DATAS[0], LocalWork(trainable=frozenset({"head"})), KEYS[0])
     with pytest.raises(ConfigError, match=r"start of LocalWork has shape \(3,\)"):
         learner.fit(params, DATAS[0], LocalWork(initial_params=np.zeros(3)), KEYS[0])
-    private_learner = Softmax(private=DPSGDConfig(1.0, bound=1.0))
+    private_learner = Softmax(dp_sgd=DPSGDConfig(1.0, max_grad_norm=1.0))
     params = private_learner.init(Key.root(9), DATAS[0])
     with pytest.raises(ConfigError, match="trains some tensors only"):
         private_learner.fit(params, DATAS[0], LocalWork(trainable=frozenset()), KEYS[0])

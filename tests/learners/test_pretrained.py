@@ -126,17 +126,17 @@ def test_mismatched_base_is_rejected() -> None:
 def test_dp_sgd_applies_to_head() -> None:
     private = DPSGDConfig(noise_multiplier=1.0)
     inside, outside = (
-        Pretrained(base=BASE, head=Softmax(classes=3, private=private)),
-        Pretrained(base=BASE, head=Softmax(classes=3), private=private),
+        Pretrained(base=BASE, head=Softmax(classes=3, dp_sgd=private)),
+        Pretrained(base=BASE, head=Softmax(classes=3), dp_sgd=private),
     )
     assert (
         inside == outside
-        and inside.privacy_event(70) == Softmax(classes=3, private=private).privacy_event(70) is not None
+        and inside.privacy_event(70) == Softmax(classes=3, dp_sgd=private).privacy_event(70) is not None
     )
     params, key = inside.init(KEY, DATA), Key.of_secret(bytes(32))
     noisy = inside.fit(params, DATA, LocalWork(), key)
     assert "loss" not in noisy.scalars
-    head = Softmax(classes=3, private=private)
+    head = Softmax(classes=3, dp_sgd=private)
     feature_data = Examples(inside.features(X), DATA.y)
     assert np.array_equal(
         noisy.delta.array, head.fit(head.init(KEY, feature_data), feature_data, LocalWork(), key).delta.array

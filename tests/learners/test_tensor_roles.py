@@ -126,7 +126,7 @@ def test_invalid_roles_are_rejected(roles, message):
 
 def test_protocol_without_client_state_rejects_local_tensors():
     with pytest.raises(HansaError, match="cannot keep tensors local"):
-        hs.Plan(hs.FedBuff(rounds=1, concurrency=2, buffer=1), make_learner(roles=ROLES))
+        hs.Plan(hs.FedBuff(rounds=1, concurrency=2, buffer_size=1), make_learner(roles=ROLES))
 
 
 @pytest.mark.slow
@@ -323,7 +323,7 @@ def test_only_single_layers_and_frozen_blocks_stay_in_evaluation_mode(prepare, m
 
 
 def list_registered(group):
-    return sorted({registry.standard_name(group, name) for name in registry.BUILT_IN[group]})
+    return sorted(set(registry.BUILT_IN[group]))
 
 
 def check_invariants(run, has_local_statistics=False):
@@ -367,7 +367,7 @@ def test_algorithm_respects_roles(name):
 
 STAGE_SETTINGS = {
     "bound": 1.0, "byzantine": 1, "radius": 1.0, "trusted": "p0", "rule": hs.trimmed_mean(1), "groups": 3, "share": 0.5,
-    "noise_multiplier": 0.5, "epsilon": 5.0, "correlation": BLT(reach=1), "least": 3,
+    "noise_multiplier": 0.5, "epsilon": 5.0, "correlation": BLT(min_separation=1), "least": 3,
 }  # fmt: skip
 
 
@@ -401,7 +401,7 @@ def test_stage_respects_roles(name):
 
 
 def test_stale_updates_leave_variances_positive():
-    protocol = hs.FedBuff(rounds=6, concurrency=4, buffer=1)
+    protocol = hs.FedBuff(rounds=6, concurrency=4, buffer_size=1)
     assert (simulate(protocol, make_learner()).params["norm.running_var"] > 0).all()
 
 

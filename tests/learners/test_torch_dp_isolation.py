@@ -17,7 +17,7 @@ from hansa.learners import SGD, DPSGDConfig, Pretrained, Softmax, Torch
 
 SECRET = Key.of_secret(bytes(range(32)))
 BOUND = 0.1
-PRIVATE = DPSGDConfig(noise_multiplier=1e-6, bound=BOUND)
+PRIVATE = DPSGDConfig(noise_multiplier=1e-6, max_grad_norm=BOUND)
 X = np.random.default_rng(0).uniform(size=(12, 4)).astype(np.float32)
 Y = np.arange(12) % 3
 WITHOUT = Examples(X, Y)
@@ -72,7 +72,7 @@ def gradient_sum(learner, data):
 
 
 def make_learner(model, **settings):
-    return Torch(model=model, optimizer=SGD(1.0), batch_size=64, private=PRIVATE, **settings)
+    return Torch(model=model, optimizer=SGD(1.0), batch_size=64, dp_sgd=PRIVATE, **settings)
 
 
 def assert_sensitivity(learner, adjacent=WITH_CANARY):
@@ -190,4 +190,4 @@ def test_max_norm_does_not_move_the_row_of_a_rare_token(layer, engine):
 
 @pytest.mark.parametrize("base", [lambda: Mixes(False), lambda: Net(EFFECTS["frozen in place"])])
 def test_pretrained_base_cannot_carry_one_example_into_features_of_others(base):
-    assert_sensitivity(Pretrained(base=base, head=Softmax(optimizer=SGD(1.0), batch_size=64), private=PRIVATE))
+    assert_sensitivity(Pretrained(base=base, head=Softmax(optimizer=SGD(1.0), batch_size=64), dp_sgd=PRIVATE))

@@ -93,7 +93,7 @@ def assert_matches_opacus(opacus, learner, data, module, example_losses, engines
     optimizer.pre_step()
     expected = {name: parameter.grad.numpy() for name, parameter in trained.items()}
     for engine in engines:
-        private = Torch(**learner, optimizer=SGD(1.0), engine=engine, private=DPSGDConfig(1e-9, bound))
+        private = Torch(**learner, optimizer=SGD(1.0), engine=engine, dp_sgd=DPSGDConfig(1e-9, bound))
         params = start or private.init(Key.root(0), data)
         delta = params.layout.views(private.fit(params, data, LocalWork(), SECRET).delta.array)
         assert delta.keys() == expected.keys()
@@ -181,7 +181,7 @@ def test_lora_matches_opacus(opacus, lora):
 
 def test_lora_run_survives_empty_batches(lora):
     model, data, _ = lora
-    learner = Torch(model=model, batch_size=1, optimizer=Adam(0.01), private=DPSGDConfig(1.0))
+    learner = Torch(model=model, batch_size=1, optimizer=Adam(0.01), dp_sgd=DPSGDConfig(1.0))
     parties = hs.data.from_parties(dict.fromkeys("ab", (data.x, data.y)), test=0.0)
     run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=2), learner), parties, seed=0, progress=False)
     assert run.status == "completed" and not run.failures
@@ -192,7 +192,7 @@ def test_lora_run_survives_empty_batches(lora):
 @pytest.mark.parametrize("model", [lambda: Text(nn.GRU), Text, lambda: Text(sparse=True)])
 def test_empty_batch_is_a_step_of_noise_alone(model, engine, monkeypatch):
     monkeypatch.setattr("hansa.privacy.dp_sgd.PrivateSteps.batch", lambda *_, rows: np.arange(0))
-    learner = Torch(model=model, optimizer=SGD(1.0), batch_size=2, steps=1, engine=engine, private=DPSGDConfig(3.0))
+    learner = Torch(model=model, optimizer=SGD(1.0), batch_size=2, steps=1, engine=engine, dp_sgd=DPSGDConfig(3.0))
     start = learner.init(Key.root(0), data := Examples(TOKENS, LABELS))
     assert learner.fit(start, data, LocalWork(), SECRET).delta.array.std() == pytest.approx(3.0 / 2, rel=0.3)
 

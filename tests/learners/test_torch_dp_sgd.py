@@ -24,7 +24,7 @@ from hansa.learners.torch.losses.named import LOSSES
 from hansa.learners.torch.model.module import CachedModule
 
 SECRET = Key.of_secret(bytes(range(32)))
-LOW_NOISE = DPSGDConfig(noise_multiplier=1e-6, bound=0.3)
+LOW_NOISE = DPSGDConfig(noise_multiplier=1e-6, max_grad_norm=0.3)
 
 
 class Tied(nn.Module):
@@ -77,7 +77,7 @@ def make_examples(size: int = 23) -> Examples:
     [(convolutional, True), (images, True), (Tied, False), (SequenceFirst, True)],
 )
 def test_clipping_methods_match_reference(model: Callable[[], nn.Module], layered: bool) -> None:
-    learner, data = Torch(model=model, optimizer=Adam(0.05), batch_size=8, private=LOW_NOISE, epochs=2), make_examples()
+    learner, data = Torch(model=model, optimizer=Adam(0.05), batch_size=8, dp_sgd=LOW_NOISE, epochs=2), make_examples()
     start = learner.init(Key.root(1), data)
     works = [LocalWork(proximal=0.3), LocalWork(gradient_correction=np.full(start.size, 0.01)), LocalWork()]
     parties = [data, make_examples(9), make_examples(0)]
@@ -96,9 +96,9 @@ def test_clipping_methods_match_reference(model: Callable[[], nn.Module], layere
 
 
 def test_linear_layer_matches_numpy_dp_sgd() -> None:
-    privacy, data = DPSGDConfig(1.0, bound=0.3), make_examples()
-    numpy_learner = Softmax(optimizer=SGD(0.1), batch_size=8, private=privacy)
-    torch_learner = Torch(model=lambda: nn.Linear(6, 3), optimizer=SGD(0.1), batch_size=8, private=privacy)
+    privacy, data = DPSGDConfig(1.0, max_grad_norm=0.3), make_examples()
+    numpy_learner = Softmax(optimizer=SGD(0.1), batch_size=8, dp_sgd=privacy)
+    torch_learner = Torch(model=lambda: nn.Linear(6, 3), optimizer=SGD(0.1), batch_size=8, dp_sgd=privacy)
     start = numpy_learner.init(Key.root(0), data)
     same = Params(start.flat, torch_learner.init(Key.root(0), data).layout)
     expected = numpy_learner.fit(start, data, LocalWork(), SECRET).delta.array
@@ -170,7 +170,7 @@ def test_batch_norm_in_eval_mode_is_allowed() -> None:
         module.get_submodule("1").eval()
         return module
 
-    learner, data = Torch(model=model, batch_size=8, private=LOW_NOISE), make_examples()
+    learner, data = Torch(model=model, batch_size=8, dp_sgd=LOW_NOISE), make_examples()
     update = learner.fit(start := learner.init(Key.root(0), data), data, LocalWork(), SECRET)
     assert update.delta.array[: start.layout.trained].any()
     assert not update.delta.array[start.layout.trained :].any()
@@ -179,7 +179,7 @@ def test_batch_norm_in_eval_mode_is_allowed() -> None:
 @pytest.mark.parametrize("model", [convolutional, Tied])
 def test_sensitivity_is_bounded_by_clip_norm(model: Callable[[], nn.Module]) -> None:
     """The noise is calibrated to this sensitivity, so it must hold for any example."""
-    learner = Torch(model=model, optimizer=SGD(1.0), batch_size=64, private=LOW_NOISE)
+    learner = Torch(model=model, optimizer=SGD(1.0), batch_size=64, dp_sgd=LOW_NOISE)
     data = make_examples(24)
     start = learner.init(Key.root(1), data)
     for value in (0.0, 1e3, 1e12, 1e30):

@@ -142,7 +142,7 @@ def test_batched_matches_reference(model: Callable[[], nn.Module], optimizer: SG
 @pytest.mark.parametrize("engine", ["sequential", "batched"])
 @pytest.mark.parametrize("clip", [None, 0.05, 100.0])
 def test_linear_term_and_clipping_match_reference(engine: str, clip: float | None) -> None:
-    learner = Torch(model=logistic, optimizer=SGD(0.3, momentum=0.5), batch_size=4, clip_gradient=clip, engine=engine)
+    learner = Torch(model=logistic, optimizer=SGD(0.3, momentum=0.5), batch_size=4, max_grad_norm=clip, engine=engine)
     work = LocalWork(gradient_correction=LINEAR[: CLASSES * (FEATURES + 1)], proximal=0.2, epochs=2)
     check_against_reference(learner, work)
 

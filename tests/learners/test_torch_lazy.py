@@ -50,7 +50,7 @@ def assert_trained_like(module, params, update):
 
 def test_training_and_evaluation_equal_a_plain_loop():
     optimizer = AdamW(0.01, weight_decay=0.1, schedule=StepDecay(1, 0.5, over="epochs"))
-    learner = Torch(model=normalized, optimizer=optimizer, epochs=2, clip_gradient=0.5, metrics=("accuracy", "auc"))
+    learner = Torch(model=normalized, optimizer=optimizer, epochs=2, max_grad_norm=0.5, metrics=("accuracy", "auc"))
     params, update = fit(learner, load())
     module = learner.to_native(params).train()
     adamw = torch.optim.AdamW(module.parameters(), 0.01, weight_decay=0.1)
@@ -70,7 +70,10 @@ def test_training_and_evaluation_equal_a_plain_loop():
 
 @pytest.mark.parametrize("loss", ["cross_entropy", WEIGHTED, {"name": "cross_entropy", "reduction": "sum"}])
 def test_accumulated_batches_equal_one_large_batch(loss):
-    small, large = Torch(model=net, loss=loss, batch_size=3, accumulate=3), Torch(model=net, loss=loss, batch_size=9)
+    small, large = (
+        Torch(model=net, loss=loss, batch_size=3, accumulate_grad_batches=3),
+        Torch(model=net, loss=loss, batch_size=9),
+    )
     for left, right in ((load(3), load(9)), (ARRAYS, ARRAYS)):
         actual, expected = fit(small, left)[1], fit(large, right)[1]
         np.testing.assert_allclose(actual.delta.array, expected.delta.array, atol=1e-6)

@@ -35,7 +35,9 @@ LGBM_OBJECTIVE: Any = {
 def run_boosting(learner: Any, x: Array, y: Array, parties: int, **settings: Any) -> tuple[Any, Any, Array]:
     """Simulate boosting; return the run, its model, and the binned features that the library saw."""
     data = hs.data.arrays(x, y, missing="keep").partition(hs.data.IID(), parties=parties, test=0.0)
-    run = hs.simulate(hs.Plan(hs.FederatedGBDT(rounds=4, shown=True, evaluation=QUIET, **settings), learner), data)
+    run = hs.simulate(
+        hs.Plan(hs.FederatedGBDT(rounds=4, reveal_histograms=True, evaluation=QUIET, **settings), learner), data
+    )
     model = learner.form.trees(run.raise_if_failed().params)
     codes = model.bins.codes(x).T.astype(np.float32)
     codes[codes == model.bins.count - 1] = np.nan
@@ -76,7 +78,7 @@ def test_cyclic_boosting_matches_continued_training() -> None:
     learner = XGBoost({**XGB, **XGB_OBJECTIVE[3]})
     names = ("a", "b", "c")
     data = hs.data.from_parties({name: (np.nan_to_num(x[n::3]), y[n::3]) for n, name in enumerate(names)}, test=0.0)
-    plan = hs.Plan(hs.FederatedGBDT(rounds=5, cyclic=True, shown=True, evaluation=QUIET), learner)
+    plan = hs.Plan(hs.FederatedGBDT(rounds=5, cyclic=True, reveal_histograms=True, evaluation=QUIET), learner)
     params = hs.simulate(plan, data).raise_if_failed().params
     assert params is not None
     model, booster = learner.form.trees(params), None
@@ -95,7 +97,7 @@ def test_parties_with_absent_classes_or_no_rows_are_supported() -> None:
     x, y = np.arange(40.0, dtype=np.float32)[:, None], np.arange(40) % 3
     data = hs.data.from_parties({"all": (x, y), "two": (x[y < 2], y[y < 2]), "one": (x[y == 1], y[y == 1])}, test=0.0)
     for learner in (XGBoost(XGB_OBJECTIVE[3]), LightGBM({**LGBM_OBJECTIVE[3], "min_data_in_leaf": 2})):
-        plan = hs.Plan(hs.FederatedGBDT(rounds=2, bagging=True, shown=True, evaluation=QUIET), learner)
+        plan = hs.Plan(hs.FederatedGBDT(rounds=2, bagging=True, reveal_histograms=True, evaluation=QUIET), learner)
         params = hs.simulate(plan, data).raise_if_failed().params
         assert params is not None
         model = learner.form.trees(params)

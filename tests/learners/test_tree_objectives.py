@@ -57,7 +57,7 @@ def train(how, loss, y, weights=None, x=X, parties=3, aggregation=None, **more):
         ),
     }.get(how, lambda: BoostedTrees(loss=loss, **SETTINGS | more))()
     data = hs.data.arrays(x, y, weights=weights).partition(hs.data.IID(), parties=parties, test=0.0)
-    protocol = hs.FederatedGBDT(rounds=3, bagging=how != "horizontal", shown=True, evaluation=QUIET)
+    protocol = hs.FederatedGBDT(rounds=3, bagging=how != "horizontal", reveal_histograms=True, evaluation=QUIET)
     return learner.form.trees(
         hs.simulate(hs.Plan(protocol, learner, aggregation or hs.mean()), data).raise_if_failed().params
     )
@@ -153,7 +153,7 @@ def test_secureboost_matches_the_single_table(loss, unit, scheme):
         "guest": hs.data.arrays(x[:, 1:], y, ids=ids, weights=weights),
         "host": hs.data.arrays(x[:, :1], None, ids=ids),
     }
-    protocol = hs.vertical.SecureBoost(trees=trees, scheme=scheme, level="toy", test=0.0)
+    protocol = hs.vertical.SecureBoost(trees=trees, scheme=scheme, security_level="toy", test=0.0)
     values = hs.simulate(hs.Plan(protocol), data).raise_if_failed().results["guest"].values.array
     expected = np.concatenate([tree.value for tree in trees.train(x[:, [1, 2, 0]], y, weights).trees])
     assert len(values) > 6
@@ -173,7 +173,7 @@ def test_constant_target_is_predicted(loss, value, how):
 @pytest.mark.parametrize(
     "learner",
     [
-        BoostedTrees(classes=3, depth=1, learning_rate=0.5),
+        BoostedTrees(classes=3, max_depth=1, learning_rate=0.5),
         XGBoost({"objective": "multi:softprob", "num_class": 3, "max_depth": 1, "eta": 0.5}),
         LightGBM(
             {
@@ -195,7 +195,9 @@ def test_bagging_keeps_pooled_class_shares_with_skewed_and_tiny_parties(learner)
         "tiny": np.array([2]),
     }
     data = hs.data.from_parties({name: (np.ones((len(y), 2)), y) for name, y in labels.items()}, test=0.0)
-    run = hs.simulate(hs.Plan(hs.FederatedGBDT(rounds=6, bagging=True, shown=True, evaluation=QUIET), learner), data)
+    run = hs.simulate(
+        hs.Plan(hs.FederatedGBDT(rounds=6, bagging=True, reveal_histograms=True, evaluation=QUIET), learner), data
+    )
     np.testing.assert_allclose(
         learner.predict(run.raise_if_failed().params, np.ones((1, 2)))[0], [0.75, 0.15, 0.1], atol=0.02
     )
@@ -206,7 +208,7 @@ def test_bagging_keeps_pooled_class_shares_with_skewed_and_tiny_parties(learner)
 @pytest.mark.parametrize("loss", TARGETS)
 def test_exports_predict_and_explain(loss, how):
     model = train(how, loss, TARGETS[loss], parties=3 if how == "horizontal" else 1)
-    learner, params = BoostedTrees(loss=loss, bins=16), encode_trees(model)
+    learner, params = BoostedTrees(loss=loss, max_bins=16), encode_trees(model)
     first = xgboost.Booster(model_file=bytearray(to_xgboost(learner, params)))
     second, rows = lightgbm.Booster(model_str=to_lightgbm(learner, params).decode()), xgboost.DMatrix(X)
     assert ("estimated" in first.attr("cover")) == (how == "bagging")
@@ -234,7 +236,7 @@ def test_exports_predict_and_explain(loss, how):
 
 
 def test_export_cleans_names_and_warns_of_unresolved_columns():
-    x, learner = X + np.array([1e9, 0, 0]), BoostedTrees(bins=16)
+    x, learner = X + np.array([1e9, 0, 0]), BoostedTrees(max_bins=16)
     params = encode_trees(train("horizontal", "log_loss", TARGETS["log_loss"], x=x))
     with pytest.warns(UserWarning, match="splits on column 'time<30', so"):
         content = to_xgboost(learner, params, names=["time<30", "dose [mg]", "dose (mg)"])
@@ -287,7 +289,9 @@ def test_c_index_matches_lifelines():
 @pytest.mark.parametrize(("bagging", "note"), [(False, "risk sets span all parties"), (True, "stratified by party")])
 def test_cox_run_reports_its_risk_sets_and_concordance(bagging, note):
     data = hs.data.arrays(X, TARGETS["cox"]).partition(hs.data.IID(), parties=2)
-    plan = hs.Plan(hs.FederatedGBDT(rounds=2, bagging=bagging, shown=True), BoostedTrees(loss="cox", **SETTINGS))
+    plan = hs.Plan(
+        hs.FederatedGBDT(rounds=2, bagging=bagging, reveal_histograms=True), BoostedTrees(loss="cox", **SETTINGS)
+    )
     run = hs.simulate(plan, data).raise_if_failed()
     assert note in run.history[0].note and run.metrics["test_c_index"] > 0.6
 
@@ -300,7 +304,7 @@ def load_table(tmp_path, options, **columns):
 
 def fit_table(data, loss, folder=None):
     learner = BoostedTrees(loss=loss, **SETTINGS)
-    plan = hs.Plan(hs.FederatedGBDT(rounds=3, shown=True), learner)
+    plan = hs.Plan(hs.FederatedGBDT(rounds=3, reveal_histograms=True), learner)
     return learner.trees(hs.simulate(plan, data, folder=folder).raise_if_failed().params)
 
 
@@ -354,7 +358,9 @@ def test_small_counts_are_predicted_as_numbers(tmp_path, loss, largest):
 
 
 def test_weights_under_dp_and_negative_counts_are_rejected():
-    protocol = hs.FederatedGBDT(rounds=1, row_noise=hs.analytics.RecordLevelDP(epsilon=5.0), ranges=((0.0, 11.0),))
+    protocol = hs.FederatedGBDT(
+        rounds=1, record_level_dp=hs.analytics.RecordLevelDP(epsilon=5.0), ranges=((0.0, 11.0),)
+    )
     data = hs.data.arrays(X, TARGETS["log_loss"], weights=WEIGHTS).partition(hs.data.IID(), parties=2)
     with pytest.raises(HansaError, match="sample weights scale them"):
         hs.simulate(hs.Plan(protocol, BoostedTrees()), data).raise_if_failed()

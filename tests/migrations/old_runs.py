@@ -43,7 +43,7 @@ def _rounds(**more):
 
 
 def _fedbuff():
-    return hs.FedBuff(rounds=6, concurrency=5, buffer=2, deadline=20, server_momentum=0.5)
+    return hs.FedBuff(rounds=6, concurrency=5, buffer_size=2, deadline=20, server_momentum=0.5)
 
 
 def _secure(cohort, **more):

@@ -131,7 +131,7 @@ def test_policy_accepts_the_dpsgd_digest_of_either_release(first_release):
 
     def judge(listed, requested):
         lists = {"protocols": ("dpsgd",), "learners": ("softmax",), "submitters": ("ada",), "data": ("d",)}
-        policy = Policy(**lists, digests=(listed,), least_parties=1)
+        policy = Policy(**lists, plan_digests=(listed,), min_parties=1)
         check(policy, plan, RunRequest("r", requested, "ada", "d", ("a", "b", "c"), ""))
 
     judge(former, plan.digests[0])

@@ -121,7 +121,7 @@ def test_run_stops_before_exceeding_budget() -> None:
         (lambda: plan(PrivacyBudget(0.0)), "positive number"),
         (lambda: plan(PrivacyBudget(3.0, delta=1.0)), "between 0 and 1"),
         (lambda: plan(PrivacyBudget(1e-7)), "cannot calibrate"),
-        (lambda: hs.Plan(hs.FedBuff(rounds=1, concurrency=2, buffer=2), LeastSquares(), privacy=PrivacyBudget(3.0)), "FedBuff does not support a privacy budget"),
+        (lambda: hs.Plan(hs.FedBuff(rounds=1, concurrency=2, buffer_size=2), LeastSquares(), privacy=PrivacyBudget(3.0)), "FedBuff does not support a privacy budget"),
     ],
 )  # fmt: skip
 def test_rejects_infeasible_budget(change: Any, error_text: str) -> None:
@@ -208,7 +208,7 @@ def test_server_does_not_repeat_interrupted_round(budget: PrivacyBudget | None) 
     "protocol",
     [
         hs.FedAvg(rounds=5, cohort=10, quorum=1.0),
-        hs.horizontal.FedBuff(rounds=5, concurrency=10, buffer=10, evaluation=hs.Evaluation(every=0)),
+        hs.horizontal.FedBuff(rounds=5, concurrency=10, buffer_size=10, evaluation=hs.Evaluation(every=0)),
         hs.horizontal.Cyclic(rounds=5, quorum=1.0),
         hs.horizontal.Hierarchical(rounds=5, edges=2, cohort=5, edge_quorum=1.0),
     ],

@@ -77,7 +77,7 @@ def test_own_constructions_follow_the_settings(plan, own):
 def test_every_builtin_privacy_stage_has_a_maturity():
     kinds = {name: registry.find("stages", name) for name in registry.BUILT_IN["stages"]}
     protective = {
-        registry.standard_name("stages", name)
+        name
         for name, kind in kinds.items()
         if kind.__module__.startswith(("hansa.aggregation.secure", "hansa.aggregation.dp"))
         or (isinstance(kind, type) and Mechanism in kind.__mro__)
@@ -122,7 +122,7 @@ def test_statement_lists_sparse_graph_only_for_large_runs():
 
 @pytest.mark.parametrize("kind", [VerticalRegression, MPCRegression])
 def test_published_only_keeps_and_lists_the_noise_on_the_targets(kind):
-    rows = statement(hs.Plan(kind(), published_only=True)).rows()
+    rows = statement(hs.Plan(kind(), published_constructions_only=True)).rows()
     own = rows.index(("Constructions", f"own, unreviewed: {c.TARGET_NOISE.name}"))
     assert rows[own + 1] == ("  specified in", "specs/target-noise.md (in the source distribution)")
 
@@ -137,7 +137,7 @@ def test_complete_graph_shares_with_every_client():
 @pytest.mark.parametrize("kind", VERTICAL)
 def test_published_only_makes_every_default_vertical_plan_comply(kind):
     inputs = {"model": "run:model"} if "Prediction" in kind.__name__ else {}
-    plan = hs.Plan(kind(), inputs=inputs, published_only=True)
+    plan = hs.Plan(kind(), inputs=inputs, published_constructions_only=True)
     assert plan.constructions and not unpublished(plan)
     assert parse(plan.to_toml(), {})[0] == plan
 
@@ -146,11 +146,11 @@ def test_published_only_makes_every_default_vertical_plan_comply(kind):
 @pytest.mark.parametrize("kind", [kind for kind in VERTICAL if any(item.name == "scheme" for item in fields(kind))])
 def test_published_only_runs_on_textbook_paillier(kind, monkeypatch):
     monkeypatch.delattr(FixedBaseTable, "random")  # the source of all short exponents
-    short = {"epochs": 1, "trees": hs.learners.GradientBoosting(rounds=1, depth=1), "bins": 3, "level": "toy"}
+    short = {"epochs": 1, "trees": hs.learners.GradientBoosting(rounds=1, max_depth=1), "bins": 3, "level": "toy"}
     if kind is hs.vertical.TransferLearning:  # it warns that epochs has no effect
         del short["epochs"]
     protocol = kind(**{item.name: short[item.name] for item in fields(kind) if item.name in short})
-    plan = hs.Plan(protocol, published_only=True)
+    plan = hs.Plan(protocol, published_constructions_only=True)
     assert c.PAILLIER in plan.constructions and c.PAILLIER.maturity == "standard"
     ids, x = np.arange(60), np.random.default_rng(0).normal(size=(60, 2))
     bank, shop = hs.data.arrays(x[:, :1], (x.sum(1) > 0).astype(int), ids=ids), hs.data.arrays(x[:, 1:], None, ids=ids)
@@ -168,10 +168,13 @@ def test_published_only_selects_complete_graph():
     ("build", "remedy"),
     [
         (
-            lambda: hs.Plan(SecureBoost(scheme="oblivious_transfer"), published_only=True),
+            lambda: hs.Plan(SecureBoost(scheme="oblivious_transfer"), published_constructions_only=True),
             'set scheme = "textbook-paillier"',
         ),
-        (lambda: hs.Plan(VerticalRegression(family="poisson"), published_only=True), 'set family = "linear"'),
+        (
+            lambda: hs.Plan(VerticalRegression(family="poisson"), published_constructions_only=True),
+            'set family = "linear"',
+        ),
         (lambda: fedavg(encrypted_sum(scheme="rlwe"), published_only=True), 'set scheme = "paillier"'),
         (lambda: fedavg(hs.discrete_gaussian(1.0) | hs.secure_sum(), published_only=True), "use skellam"),
     ],
@@ -202,7 +205,10 @@ def test_published_only_gives_the_same_result():
     ids, x = np.arange(60), np.random.default_rng(0).normal(size=(60, 2))
     bank, shop = hs.data.arrays(x[:, :1], (x.sum(1) > 0).astype(int), ids=ids), hs.data.arrays(x[:, 1:], None, ids=ids)
     default, published = (
-        hs.simulate(hs.Plan(InformationValue(bins=3, level="toy"), published_only=flag), {"guest": bank, "host": shop})
+        hs.simulate(
+            hs.Plan(InformationValue(bins=3, security_level="toy"), published_constructions_only=flag),
+            {"guest": bank, "host": shop},
+        )
         for flag in (False, True)
     )
     assert default.raise_if_failed().metrics == published.raise_if_failed().metrics
@@ -224,7 +230,7 @@ def test_plugin_is_undeclared_until_it_declares():
         constructions = (c.PAILLIER,)
 
     assert [used.maturity for used in hs.Plan(Plugin()).constructions] == ["undeclared"]
-    assert hs.Plan(Declaring(), published_only=True).constructions == (c.PAILLIER,)
+    assert hs.Plan(Declaring(), published_constructions_only=True).constructions == (c.PAILLIER,)
 
 
 def test_docs_table_matches_the_declarations():

@@ -37,7 +37,7 @@ from hansa.testing.interception import tampered
 from tests.deployment.adversarial.helpers import capture_logs
 
 SECRET = Key.of_secret(bytes(range(32)))
-NEGLIGIBLE_NOISE = DPSGDConfig(noise_multiplier=1e-6, bound=0.3)
+NEGLIGIBLE_NOISE = DPSGDConfig(noise_multiplier=1e-6, max_grad_norm=0.3)
 
 
 def examples(size: int = 40, seed: int = 0) -> Examples:
@@ -74,7 +74,7 @@ def test_engine_matches_reference_batched_and_unbatched(learner: Linear | Softma
 
 
 def test_plan_event_gives_known_epsilon() -> None:
-    learner = Softmax(batch_size=256, epochs=60, private=DPSGDConfig(1.1))
+    learner = Softmax(batch_size=256, epochs=60, dp_sgd=DPSGDConfig(1.1))
     release = example_release(learner, 60_000)
     assert release == DPSGDEvent(1.1, 256 / 60_000, 14_100)
     assert example_release(Softmax(), 60_000) is None
@@ -95,7 +95,7 @@ def test_plan_event_gives_known_epsilon() -> None:
 def test_rejects_training_that_breaks_guarantee(
     work: LocalWork, weights: np.ndarray | None, key: Key, reason: str
 ) -> None:
-    learner, plain = Softmax(private=NEGLIGIBLE_NOISE), examples()
+    learner, plain = Softmax(dp_sgd=NEGLIGIBLE_NOISE), examples()
     data = Examples(*plain.base, weights=weights)
     start = learner.init(key, plain)
     with pytest.raises(ConfigError, match=reason):
@@ -122,7 +122,7 @@ def test_rejects_cross_row_preprocessing(option: str, tmp_path: Path, monkeypatc
         'dose = { fill = 20.0, mean = 20.0, deviation = 10.0 }\nkind = { categories = ["a", "b"] }'
     )
     spec = DataSpec(f"csv:t.csv?target=ill&party=place&{option}", hs.data.ByColumn("place"))
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Softmax(private=NEGLIGIBLE_NOISE), data=spec)
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Softmax(dp_sgd=NEGLIGIBLE_NOISE), data=spec)
     shard = load_data(plan).shard(0)
     remedies = {"standardize=party": "remove it, and give each", "missing=mean": "give every numeric column a fill"}
     remedy = remedies.get(option, "remove it, or take the")
@@ -136,7 +136,7 @@ def test_rejects_cross_row_preprocessing(option: str, tmp_path: Path, monkeypatc
 
 
 def test_node_rejects_cross_row_preprocessing(tmp_path: Path) -> None:
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), Softmax(private=NEGLIGIBLE_NOISE))
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), Softmax(dp_sgd=NEGLIGIBLE_NOISE))
     data = hs.data.arrays(examples().x, examples().y, standardize="party").partition(hs.data.IID(), parties=1)
     with capture_logs() as lines, pytest.raises(RunError, match=r"client-0.* refused .*cannot be used with this plan"):
         loopback.run(plan, data, tmp_path)
@@ -151,17 +151,17 @@ PRIOR_BASELINE = hs.Evaluation(compare=hs.horizontal.PersonalizationBaselines(("
     [
         (hs.QFedAvg(rounds=1, cohort=2), "reveals each client's loss"),
         (hs.FedAvg(rounds=1, cohort=2, evaluation=PRIOR_BASELINE), "counts the parties' labels"),
-        (hs.FedBuff(rounds=1, concurrency=2, buffer=1, evaluation=PRIOR_BASELINE), "counts the parties' labels"),
+        (hs.FedBuff(rounds=1, concurrency=2, buffer_size=1, evaluation=PRIOR_BASELINE), "counts the parties' labels"),
     ],
 )
 def test_no_message_bypasses_the_noise(protocol: Protocol, reason: str) -> None:
     with pytest.raises(PlanError, match=reason):
-        protocol.roles(Softmax(private=NEGLIGIBLE_NOISE), hs.mean())
+        protocol.roles(Softmax(dp_sgd=NEGLIGIBLE_NOISE), hs.mean())
 
 
 def test_second_request_in_a_round_gets_fresh_noise() -> None:
     """Otherwise a server could send two models with equal gradients and cancel the noise between the responses."""
-    learner, data = Softmax(epochs=1, batch_size=40, private=DPSGDConfig(5.0)), examples()
+    learner, data = Softmax(epochs=1, batch_size=40, dp_sgd=DPSGDConfig(5.0)), examples()
     start = learner.init(SECRET, data)
     perturbed = start + np.full(start.size, 1e-3, np.float32)
 
@@ -179,7 +179,7 @@ def test_second_request_in_a_round_gets_fresh_noise() -> None:
 
 
 def test_non_finite_gradients_are_dropped() -> None:
-    learner = MLP(hidden=(4,), batch_size=40, private=NEGLIGIBLE_NOISE)
+    learner = MLP(hidden=(4,), batch_size=40, dp_sgd=NEGLIGIBLE_NOISE)
     start = learner.init(SECRET, data := examples())
     x = np.concatenate([data.x, np.full((1, 5), 1e30)])
     y = np.append(data.y, 0)
@@ -195,12 +195,12 @@ def test_underflow_does_not_defeat_clipping() -> None:
     total = clipped_sum(Network((1, 1), "relu", "mse"), weights, x, np.zeros((1, 1)), None, 1e-6)
     assert np.linalg.norm(total) == pytest.approx(1e-6, rel=1e-3)
     with pytest.raises(ConfigError, match="max_grad_norm must be at least 1e-10"):
-        DPSGDConfig(1.0, bound=1e-25)
+        DPSGDConfig(1.0, max_grad_norm=1e-25)
 
 
 def test_run_withholds_loss_and_states_per_client_epsilon() -> None:
     data = hs.data.load("sklearn:digits").partition(hs.data.IID(), parties=4, seed=0)
-    learner = Softmax(batch_size=500, private=DPSGDConfig(4.0), epochs=5)
+    learner = Softmax(batch_size=500, dp_sgd=DPSGDConfig(4.0), epochs=5)
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=4), learner)
     run = hs.simulate(plan, data)
     assert run.metrics["test_accuracy"] > 0.3
@@ -212,7 +212,7 @@ def test_run_withholds_loss_and_states_per_client_epsilon() -> None:
 
 def test_rejects_balanced_class_weights() -> None:
     with pytest.raises(ConfigError, match="balanced"):
-        Softmax(class_weights="balanced", private=NEGLIGIBLE_NOISE)
+        Softmax(class_weights="balanced", dp_sgd=NEGLIGIBLE_NOISE)
 
 
 class _Mutant:
@@ -258,7 +258,7 @@ def test_audit_detects_each_injected_fault(flaw: str) -> None:
 def test_example_budget_is_calibrated_and_counted_per_party() -> None:
     budget = PrivacyBudget(3.0, unit="example")
     plan = hs.Plan(
-        hs.FedAvg(rounds=10, cohort=4), Softmax(batch_size=500, private=DPSGDConfig(bound=0.5)), privacy=budget
+        hs.FedAvg(rounds=10, cohort=4), Softmax(batch_size=500, dp_sgd=DPSGDConfig(max_grad_norm=0.5)), privacy=budget
     )
     release = example_release(plan.learner, 300)
     assert release is not None and 2.97 <= account(SelfComposed(release, 10)).epsilon <= 3.0
@@ -288,9 +288,7 @@ def test_client_enforces_training_limit() -> None:
     def repeat_round(sender: str, to: str, message: Message) -> Message:
         return msgspec.structs.replace(message, round=1) if isinstance(message, TrainTask) else message
 
-    run = hs.simulate(
-        hs.Plan(tampered(protocol, repeat_round), Softmax(batch_size=500, private=DPSGDConfig(5.0))), data
-    )
+    run = hs.simulate(hs.Plan(tampered(protocol, repeat_round), Softmax(batch_size=500, dp_sgd=DPSGDConfig(5.0))), data)
     errors = {type(failure.error).__name__ for failure in run.failures}
     assert errors == {"MessageRefused"}, run.failures
 
@@ -300,7 +298,7 @@ def test_client_enforces_training_limit() -> None:
     [
         (LeastSquares(), hs.mean(), "LeastSquares does not support example-level DP"),
         (Softmax(), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0), "remove the noise stage"),
-        (Softmax(private=DPSGDConfig(1.0)), hs.mean(), "remove noise_multiplier"),
+        (Softmax(dp_sgd=DPSGDConfig(1.0)), hs.mean(), "remove noise_multiplier"),
     ],
 )
 def test_rejects_infeasible_example_budget(learner: Any, aggregation: Any, reason: str) -> None:
@@ -310,7 +308,7 @@ def test_rejects_infeasible_example_budget(learner: Any, aggregation: Any, reaso
 
 def test_rejects_clip_norm_without_noise() -> None:
     with pytest.raises(ConfigError, match="has no noise"):
-        Softmax(private=DPSGDConfig(bound=0.5)).init(Key.root(0), examples())
+        Softmax(dp_sgd=DPSGDConfig(max_grad_norm=0.5)).init(Key.root(0), examples())
 
 
 @pytest.mark.parametrize("clip_norm", [0.2, 5.0])

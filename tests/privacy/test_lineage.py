@@ -108,10 +108,10 @@ def test_feature_selection_voids_or_composes_with_label_dp(epsilon, expected):
     host = hs.data.arrays(x[:, 1:], None, ids=np.arange(60))
     data = {"guest": hs.data.Columns({"guest": guest}), "host": hs.data.Columns({"shop": host})}
     hs.simulate(
-        hs.Plan(FeatureSelection(level="toy", label_epsilon=epsilon)), data, folder="runs/selection"
+        hs.Plan(FeatureSelection(security_level="toy", label_epsilon=epsilon)), data, folder="runs/selection"
     ).raise_if_failed()
     plan = hs.Plan(
-        SecureBoost(trees=GradientBoosting(rounds=1), label_epsilon=2.0, level="toy"),
+        SecureBoost(trees=GradientBoosting(rounds=1), label_epsilon=2.0, security_level="toy"),
         inputs={"columns": "run:selection"},
     )
     run = hs.simulate(plan, data).raise_if_failed()

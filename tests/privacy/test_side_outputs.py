@@ -201,7 +201,7 @@ def test_edge_weights_ignore_who_contributed(pipeline, edges, weights):
     "name", [name for name, target in registry.names("protocols").items() if target.startswith("hansa.decentralized")]
 )
 def test_decentralized_protocol_under_dp_sgd(name):
-    learner = hs.learners.Softmax(classes=2, batch_size=6, private=hs.learners.DPSGDConfig(1.0, 1.0))
+    learner = hs.learners.Softmax(classes=2, batch_size=6, dp_sgd=hs.learners.DPSGDConfig(1.0, 1.0))
     plan = hs.Plan(replace(build_minimal_protocol(name), steps=None), learner)
     assert assert_indistinguishable(plan, ("huge",), parties=4) == "completed"
     assert any("no epsilon covers" in warning for warning in statement(plan).warnings)
@@ -223,7 +223,7 @@ def test_rounding_never_gets_a_clipped_update_rejected(dtype):
         (Evaluation(), None, "nodes (0.3.0 or later) report none"),
         (Evaluation(), PrivacyBudget(3.0), "nodes (0.3.0 or later) report none"),
         (Evaluation(parties_every=1), None, "clients report exact metrics"),
-        (Evaluation(parties=0, unseen=1), None, "clients report exact metrics"),
+        (Evaluation(parties=0, held_out_clients=1), None, "clients report exact metrics"),
     ],
 )
 def test_claim_excludes_exact_test_metrics(evaluation, privacy, exclusion):

@@ -123,7 +123,7 @@ def test_study_arrives_with_all_tables_and_figures(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_vertical_model_says_where_it_is(tmp_path: Path) -> None:
     def cell(fed: Federation) -> None:
-        plan = hs.Plan(hs.vertical.SecureBoost(trees=hs.learners.GradientBoosting(rounds=2, depth=2)))
+        plan = hs.Plan(hs.vertical.SecureBoost(trees=hs.learners.GradientBoosting(rounds=2, max_depth=2)))
         with pytest.raises(PlanError, match="node-1: 'patients' has no target"):
             fed.submit(plan, "patients", roles={"guest": "node-1"})
         job = fed.submit(plan, "patients", roles={"guest": "node-0", "host": ["node-1"]})

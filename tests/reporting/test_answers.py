@@ -22,7 +22,7 @@ from tests.reporting.queries import QUERIES, analyze
 
 
 def test_every_registered_query_is_covered() -> None:
-    assert {registry.standard_name("queries", name) for name in registry.BUILT_IN["queries"]} == {*QUERIES}
+    assert set(registry.BUILT_IN["queries"]) == {*QUERIES}
     assert all(query.question for query in COMPONENTS["queries"].values())
     assert QUERIES.keys() - PLOTS.keys() == {"per_site"}  # its answer has the kind "groups"
 

@@ -35,7 +35,7 @@ def simulate(folder: Path, query: queries.Query, *, secure: bool = True, **setti
 
 
 def test_every_registered_query_has_a_description() -> None:
-    names = {registry.standard_name("queries", name) for name in registry.BUILT_IN["queries"]} - {"study"}
+    names = set(registry.BUILT_IN["queries"]) - {"study"}
     assert not [name for name in names if describe_estimator({"name": name}, {}) == f"the query {name}"]
 
 

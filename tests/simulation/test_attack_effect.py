@@ -60,7 +60,7 @@ def test_default_knowledge_reads_as_in_earlier_releases() -> None:
     ("attack", "setting"),
     [
         (MinMax(knowledge="corrupt"), "knowledge"),
-        (InnerProduct(knows="corrupt"), "knowledge"),
+        (InnerProduct(knowledge="corrupt"), "knowledge"),
         (Mimic(parties=3, knowledge="corrupt"), "knowledge"),
         (Mimic(parties=1.0), "all parties are corrupt"),
         (MinMax(parties=4, knowledge="all"), "several honest parties"),

@@ -19,8 +19,8 @@ def test_vertical_baseline_uses_guest_features_only(tmp_path: Path) -> None:
     ids, x = np.arange(300), np.random.default_rng(0).normal(size=(300, 2))
     bank = hs.data.arrays(x[:, :1], (x[:, 1] > 0).astype(int), ids=ids)  # its feature is uninformative
     shop = hs.data.arrays(x[:, 1:], None, ids=ids)
-    trees = GradientBoosting(rounds=1, depth=1)
-    plan = hs.Plan(hs.vertical.SecureBoost(trees=trees, level="toy"))
+    trees = GradientBoosting(rounds=1, max_depth=1)
+    plan = hs.Plan(hs.vertical.SecureBoost(trees=trees, security_level="toy"))
     run = hs.simulate(plan, {"guest": bank, "host": shop}, baselines=True, folder=tmp_path / "run").raise_if_failed()
     guest_only = run.baselines["guest alone"]
     assert run.metrics["test_roc_auc"] > 0.9 > 0.7 > guest_only["roc_auc"]
@@ -40,8 +40,8 @@ def test_guest_alone_needs_no_label_noise() -> None:
     }
 
     def train_guest(label_epsilon: float | None) -> dict[str, float]:
-        trees = GradientBoosting(rounds=1, depth=1)
-        plan = hs.Plan(hs.vertical.SecureBoost(trees=trees, level="toy", label_epsilon=label_epsilon))
+        trees = GradientBoosting(rounds=1, max_depth=1)
+        plan = hs.Plan(hs.vertical.SecureBoost(trees=trees, security_level="toy", label_epsilon=label_epsilon))
         return dict(hs.simulate(plan, tables, baselines=True).raise_if_failed().baselines["guest alone"])
 
     assert train_guest(0.2) == pytest.approx(train_guest(None))
@@ -57,7 +57,7 @@ def test_baselines_need_a_model() -> None:
 def test_federated_trees_match_central_baseline() -> None:
     rng = np.random.default_rng(0)
     parties = {name: (x := rng.normal(size=(60, 2)), (x.sum(axis=1) > 0).astype(int)) for name in ("a", "b", "c")}
-    plan = hs.Plan(hs.FederatedGBDT(rounds=2), hs.learners.BoostedTrees(depth=2), hs.clip(1.0) | hs.secure_sum())
+    plan = hs.Plan(hs.FederatedGBDT(rounds=2), hs.learners.BoostedTrees(max_depth=2), hs.clip(1.0) | hs.secure_sum())
     run = hs.simulate(plan, hs.data.from_parties(parties), baselines=True).raise_if_failed()
     assert run.baselines["central"]["loss"] == pytest.approx(run.metrics["test_loss"], rel=1e-5)
     assert run.baselines["local only"]["loss"] > run.metrics["test_loss"]

@@ -32,7 +32,7 @@ def train(folder: Path | None = None, protocol: Any = None, **parts: Any) -> han
     "protocol",
     [
         FedAvg(rounds=1, cohort=4, evaluation=NO_PARTY_EVALUATION),
-        FedBuff(rounds=1, concurrency=4, buffer=4, evaluation=NO_PARTY_EVALUATION),
+        FedBuff(rounds=1, concurrency=4, buffer_size=4, evaluation=NO_PARTY_EVALUATION),
         Cyclic(rounds=1, evaluation=NO_PARTY_EVALUATION),
     ],
 )

@@ -24,8 +24,8 @@ pytestmark = pytest.mark.slow
         (mpc(test=0.3, epochs=3), CLASSES),
         (he(test=0.3, epochs=2, family="linear"), NUMBERS),
         (SplitLearning(test=0.3, epochs=3), CLASSES),
-        (SplitLearning(test=0.3, epochs=3, top=hs.learners.MLP(loss="mse"), hide_labels="none"), NUMBERS),
-        (SecureBoost(trees=OVERFITTING_TREES, test=0.3, level="toy"), CLASSES),
+        (SplitLearning(test=0.3, epochs=3, top=hs.learners.MLP(loss="mse"), label_defense="none"), NUMBERS),
+        (SecureBoost(trees=OVERFITTING_TREES, test=0.3, security_level="toy"), CLASSES),
     ],
 )
 def test_the_assessment_is_that_of_the_kept_models_predictions(protocol, y):

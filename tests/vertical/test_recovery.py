@@ -82,7 +82,7 @@ def test_psi_survives_kill_at_any_event(method: Any, stride: int, tmp_path: Path
 
 def test_guest_killed_between_checkpoints_grows_same_trees(tmp_path: Path) -> None:
     """The kill loses what the guest had precomputed for the next tree."""
-    both, boosting = data(), SecureBoost(trees=SMALL_TREES, level="toy", deadline=20.0)
+    both, boosting = data(), SecureBoost(trees=SMALL_TREES, security_level="toy", deadline=20.0)
     tables = {"guest": both["guest"], "phone": both["host"]}
     uninterrupted = deployed(boosting, tmp_path / "whole", tables=tables)
     events = uninterrupted.parties["guest"].reports

@@ -49,7 +49,7 @@ def test_split_learning_counts_weight_two_as_two_rows(y, settings):
     rows, counts = np.tile(np.arange(90), 2), np.tile(COUNTS, 2)
     x, y = np.column_stack([X[rows, :2], np.repeat([-1.0, 1.0], 90)]), y[rows]
     duplicated = np.repeat(np.arange(180), counts)
-    protocol = SplitLearning(epochs=4, batch_size=1000, hide_labels="none", test=0.0, **settings)
+    protocol = SplitLearning(epochs=4, batch_size=1000, label_defense="none", test=0.0, **settings)
     actual, expected = (
         train(protocol, split(x, y, weights=counts)),
         train(protocol, split(x[duplicated], y[duplicated])),
@@ -61,7 +61,7 @@ def test_split_learning_counts_weight_two_as_two_rows(y, settings):
 @pytest.mark.slow
 @pytest.mark.parametrize("guest", [2, 0])
 def test_split_learning_ignores_units(guest):
-    protocol = SplitLearning(epochs=8, batch_size=16, top=REGRESSOR, hide_labels="none", test=0.0)
+    protocol = SplitLearning(epochs=8, batch_size=16, top=REGRESSOR, label_defense="none", test=0.0)
     plain, rescaled = split(X, Y, guest), split(RESCALED, Y * 1e9 + 5e9, guest)
     expected = predict(train(protocol, plain), plain)
     np.testing.assert_allclose(
@@ -81,7 +81,7 @@ def test_split_learning_measures_errors_in_the_targets_units():
 
 @pytest.mark.parametrize(("guest", "hosts", "weights"), [(2, 1, None), (1, 2, COUNTS), (0, 2, None)])
 def test_correlations_equal_the_pooled_ones(guest, hosts, weights):
-    protocol = JointCorrelation(level="toy", share_weights=weights is not None)
+    protocol = JointCorrelation(security_level="toy", share_weights=weights is not None)
     matrix = train(protocol, split(RESCALED, Y, guest, weights, hosts)).results["guest"].matrix.array
     np.testing.assert_allclose(matrix, np.corrcoef(X.T if weights is None else X[DUPLICATED].T), atol=1e-5)
 
@@ -93,10 +93,10 @@ def test_split_learning_rejects_unweighted_metrics():
 
 @pytest.mark.slow
 def test_feature_selection_accepts_a_guest_without_features():
-    run = train(hs.vertical.FeatureSelection(level="toy"), split(X, (Y > 1) * 1, guest=0))
+    run = train(hs.vertical.FeatureSelection(security_level="toy"), split(X, (Y > 1) * 1, guest=0))
     assert len(run.results["guest"].places.array) == 0 < len(run.results["host0"].places.array)
 
 
 def test_correlation_shares_weights_only_on_request():
-    run = hs.simulate(hs.Plan(JointCorrelation(level="toy")), split(X, Y, weights=COUNTS))
+    run = hs.simulate(hs.Plan(JointCorrelation(security_level="toy")), split(X, Y, weights=COUNTS))
     assert "set share_weights = true" in str(run.error)

@@ -9,7 +9,6 @@ from typing import Any, Final, Literal, TypeAlias, final
 import msgspec
 
 from hansa.config import validation
-from hansa.config.schema import FILE_DEFAULT
 from hansa.config.settings import coerce_fields
 from hansa.core.params import Params
 from hansa.core.pipeline import Adaptive, Projection, adds_aggregate_noise, stages
@@ -46,8 +45,6 @@ MOST_PLAYERS: Final = 16
 _DEFAULT_SEEDS: Final = 3
 _GRAM_METHODS: Final = ("inner_product", "cosine")
 """The methods that need only the Gram matrix of the updates, and evaluate no model."""
-_UNSTATED_METHOD: Final[Any] = "GTG_SHAPLEY".lower()
-"""It equals the released default, but is another object than any that a caller passes. A protocol reads it as ``"auto"``."""
 
 
 class Valuation(msgspec.Struct, frozen=True):
@@ -158,7 +155,7 @@ class Attribution(RecordsSettings):
         ConfigError: the method is unknown, or a metric is set for a method that evaluates no model.
     """
 
-    method: Method = field(default=_UNSTATED_METHOD, metadata={FILE_DEFAULT: "gtg_shapley"})
+    method: Method = "auto"
     metric: str = ""
     seeds: int = field(default=_DEFAULT_SEEDS, kw_only=True)
     min_coalition: int | None = field(default=None, kw_only=True)
@@ -191,7 +188,7 @@ class Attribution(RecordsSettings):
     @property
     def is_automatic(self) -> bool:
         """Whether the plan is to choose the method."""
-        return self.method == "auto" or self.method is _UNSTATED_METHOD
+        return self.method == "auto"
 
     @property
     def has_retraining_settings(self) -> bool:

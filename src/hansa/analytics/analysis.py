@@ -70,7 +70,6 @@ from hansa.analytics.studies.study import Study
 from hansa.analytics.table import SITE, Table
 from hansa.analytics.vectors import count_elements, unflatten
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements
 from hansa.core.disclosure import DisclosureRefusal, Outline
@@ -142,7 +141,6 @@ _LAYOUT: Final = 3
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Analysis(Protocol):
     """Federated analytics: all parties answer a query with sums over their rows, and no row is sent.

@@ -21,8 +21,6 @@ from typing import Any, Final, final
 
 import msgspec
 
-from hansa.config.respell import to_standard
-
 _MAX_NAMED_PARTIES: Final = 3
 
 
@@ -89,7 +87,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     ({'seed': (0, 1)}, True)
 
     Args:
-        plan: the plan's tables in the canonical spelling, without ``[data]`` and ``[inputs]``.
+        plan: the plan's tables, without ``[data]`` and ``[inputs]``.
         simulation: the simulation settings that affect the result and differ from their defaults.
         data: the data by role. If one role owns all data, its key is empty.
         inputs: the earlier runs and model files, by input name.
@@ -124,7 +122,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     def values(self) -> dict[str, Any]:
         """Return the manifest's values by dotted path, without the digests of single parties."""
-        values = flatten(to_standard(self.plan)) | flatten({"simulation": self.simulation})
+        values = flatten(self.plan) | flatten({"simulation": self.simulation})
         for role, record in self.data.items():
             values |= _flatten_data(record, get_data_path(role))
 
@@ -243,7 +241,7 @@ def flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 
 def _flatten_data(record: DataRecord, path: str) -> dict[str, Any]:
-    table = to_standard({"data": record.source | record.settings})["data"]
+    table = record.source | record.settings
     digests = {"digest": record.digest, "content": record.content, "assignment": record.assignment}
     known_digests = {name: digest for name, digest in digests.items() if digest}
     return flatten(table | known_digests, f"{path}.")

@@ -20,6 +20,7 @@ from hansa.artifacts.run_files import read_json_object
 from hansa.config.toml import tables_of
 from hansa.errors import ConfigError
 from hansa.migrations.manifest import upgrade_manifest
+from hansa.plan.resolved import omit_defaults
 from hansa.privacy.data_versions import list_data_versions
 
 FILE: Final = "manifest.json"
@@ -84,7 +85,7 @@ def reconstruct(plan_text: str, status: Mapping[str, Any], *, is_simulated: bool
     Raises:
         ConfigError: the plan is not TOML.
     """
-    plan = to_plain(tables_of(plan_text))
+    plan = to_plain(omit_defaults(tables_of(plan_text)))
     data_table = _get_table(plan, "data")
     references = _get_table(plan, "inputs") | _get_table(status, "inputs")
     inputs = {name: InputRecord(str(reference)) for name, reference in references.items()}

@@ -39,6 +39,7 @@ from hansa.data.readers import inference_rows
 from hansa.data.signature.affine import Affine, add_scaling, list_columns
 from hansa.data.signature.signature import UNKNOWN, Signature, describe
 from hansa.errors import ConfigError, DataError
+from hansa.migrations.stored_plan import upgrade_learner
 from hansa.plan import Plan
 
 if TYPE_CHECKING:
@@ -373,7 +374,7 @@ def _build_learner(path: Path, settings: str, trust_code: bool) -> Learner:
         )
 
     try:
-        table = json.loads(settings)
+        table = upgrade_learner(json.loads(settings))
     except ValueError, RecursionError:
         raise ConfigError(f"{path} is not a valid Hansa model file: its learner is damaged") from None
 

@@ -61,7 +61,7 @@ def write_result(folder: Path, party: str, result: object) -> Path | None:
     learner, params, signature = model
     metadata = {model_file.PARTY: party}
     metadata |= model_file.serialize_signature(signature)
-    metadata |= model_file.serialize_learner({"learner": schema.write(learner)})
+    metadata |= model_file.serialize_learner({"learner": schema.write(learner, defaults=True)})
 
     path = get_path(folder, party)
     model_file.write(path, params, metadata=metadata)

@@ -32,7 +32,7 @@ from hansa.artifacts.sklearn_hint import NotAnEstimator
 from hansa.artifacts.strict_json import finite
 from hansa.artifacts.unfinished_model import describe_mark, read_mark
 from hansa.config.bundles.folder import read_bundle
-from hansa.config.toml import Lines, respell_text, tables_of
+from hansa.config.toml import Lines, tables_of
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
 from hansa.core.model.scaling import remove_scaling
@@ -43,7 +43,7 @@ from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
 from hansa.errors import ConfigError, PlanError, nearest
 from hansa.learners.metric_traits import MetricTraits
 from hansa.learners.metrics import Better, Metric
-from hansa.migrations import run_folder
+from hansa.migrations import run_folder, stored_plan
 from hansa.migrations.protocol_messages import find_counted_name
 from hansa.migrations.statement_sentences import load_statement
 from hansa.plan.exported_learner import EXPORTED, find_original_learner, restore_learner
@@ -662,7 +662,7 @@ class IncrementalReader:
         return SavedRun(
             folder=folder,
             plan=plan,
-            status=status,
+            status=stored_plan.upgrade_status(status),
             records=[*self._records, *trailing],
             traffic=traffic,
             environment=environment,
@@ -725,7 +725,7 @@ class IncrementalReader:
 
 def _read_plan(folder: Path) -> str:
     """Return the text for :attr:`SavedRun.plan`."""
-    text = respell_text(read_text(folder / "plan.toml"), "canonical")
+    text = stored_plan.upgrade_text(read_text(folder / "plan.toml"))
     tables = tables_of(text) if EXPORTED in text else {}
     if find_original_learner(tables) is None:
         return text

@@ -243,7 +243,7 @@ def _describe(plan: Plan) -> dict[str, Any]:
 
 
 def _describe_part(part: object, *, defaults: bool = True) -> dict[str, Any]:
-    table = schema.write(part, defaults, spelling="standard")
+    table = schema.write(part, defaults)
     return table if isinstance(table, dict) else {"name": table}
 
 

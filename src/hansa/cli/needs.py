@@ -23,10 +23,10 @@ from hansa.config.extras import (
 )
 from hansa.config.file_patterns import match_tables
 from hansa.config.plan_files import locate_source
-from hansa.config.respell import to_standard
 from hansa.config.source_strings import TABLE_SCHEMES, Source
 from hansa.config.toml import read_toml_text, tables_of
 from hansa.errors import ConfigError, DataError
+from hansa.migrations.settings_files import upgrade_machine_settings
 
 
 def read_tables(file: Path) -> dict[str, Any]:
@@ -86,7 +86,7 @@ def simulation_needs(
     """Yield the extras that ``hansa simulate`` requires for a plan in ``folder``, and for its options."""
     yield from local_plan_needs(table, folder)
 
-    chosen_backend = str(backend or subtable(to_standard(table), "simulation").get("backend"))
+    chosen_backend = str(backend or subtable(table, "simulation").get("backend"))
     if chosen_backend.partition(":")[0] == "ray":
         yield Need("ray")
 
@@ -97,7 +97,7 @@ def simulation_needs(
 
 def daemon_needs(file: Path) -> Iterator[Need]:
     """Yield what a hub or node requires for the settings in ``file``."""
-    settings = to_standard(read_tables(file), file="hub.toml")  # a node spells these settings as a hub does
+    settings = upgrade_machine_settings(read_tables(file))
     store = subtable(settings, "store")
     used = {
         "starlette": settings.get("console"),

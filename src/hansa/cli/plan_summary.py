@@ -11,8 +11,7 @@ import msgspec
 
 from hansa.artifacts.ancestors import trace_plan
 from hansa.cli.training_summary import EffectiveSetting, list_effective_settings
-from hansa.config import registry, schema, spellings
-from hansa.config.respell import to_standard
+from hansa.config import schema
 from hansa.core.capabilities import check_components, describe_effective_weights, list_notes, list_requirements
 from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.pipeline import stages
@@ -50,14 +49,13 @@ class Explanation:
 
     Args:
         name, digest: those of the plan.
-        protocol, settings: the protocol's class name and settings, in the former spelling that the JSON output keeps.
+        protocol, settings: the protocol's class name and settings.
         waits: sentences about a round's timeout, quorum and traffic.
         disclosures: what each message type reveals, and to whom.
         protections: the name and the effect of each aggregation stage.
         threat_models, guarantee: as in the privacy statement.
         model_bytes: the size of the exchanged model, if it is known.
         remark: warnings and notes, one per line.
-        display_protocol, display_settings: ``protocol`` and ``settings`` in the standard spelling.
         privacy: the whole privacy statement.
         training: the settings with which the parties train.
         client_weights: how the parties' updates are weighted; empty if the protocol averages none.
@@ -78,8 +76,6 @@ class Explanation:
     guarantee: str
     model_bytes: int | None
     remark: str
-    display_protocol: str
-    display_settings: dict[str, Any]
     privacy: Statement
     training: list[EffectiveSetting]
     client_weights: str
@@ -92,7 +88,7 @@ class Explanation:
         """Return JSON-compatible data, with the canonical names that scripts rely on."""
         disclosures = [msgspec.structs.asdict(disclosure) for disclosure in self.disclosures]
         data = asdict(self) | {"disclosures": disclosures}
-        del data["display_protocol"], data["display_settings"], data["privacy"], data["has_devices"], data["study"]
+        del data["privacy"], data["has_devices"], data["study"]
         del data["prominent_threats"]
         if self.study:
             data["study"] = {**self.study.to_dict(), "digest": self.study.digest}
@@ -113,7 +109,7 @@ class Explanation:
         if privacy.model:
             lines.append(f"Trains {privacy.model}")
         if self.protections:
-            names = [registry.standard_name("stages", name) for name, _ in self.protections]
+            names = [name for name, _ in self.protections]
             lines.append(f"Aggregates with {', '.join(names)}")
 
         unpublished = tuple(used for used in privacy.constructions if not used.published)
@@ -133,13 +129,13 @@ class Explanation:
     def text(self) -> str:
         """Return the full report."""
         lines = [f"plan {self.name or '(unnamed)'}", f"digest {self.digest}", "", *self.privacy.lines()]
-        lines += ["", f"protocol: {self.display_protocol}"]
+        lines += ["", f"protocol: {self.protocol}"]
         queries = format_driver_queries(self.privacy.settings)
         study = format_study(self.privacy.settings.get("protocol", {}).get("query") or {})
         shown_apart = {"name"}
         if queries or study:
             shown_apart |= {"queries", "query"}
-        lines += [f"  {key} = {value}" for key, value in self.display_settings.items() if key not in shown_apart]
+        lines += [f"  {key} = {value}" for key, value in self.settings.items() if key not in shown_apart]
         if queries:
             lines += ["", "queries, each of which the driver may run once"]
             lines += [f"  {name} ({text})" for name, text in queries.items()]
@@ -194,7 +190,7 @@ class Explanation:
 
     def _describe_stages(self) -> list[str]:
         """Return the lines about the aggregation: each stage's effect, the clients' weights, and the notes."""
-        lines = [f"  {registry.standard_name('stages', name)}: {effect}" for name, effect in self.protections]
+        lines = [f"  {name}: {effect}" for name, effect in self.protections]
         if not self.protections:
             lines.append("  none: this protocol has no aggregation")
         if self.client_weights:
@@ -299,14 +295,12 @@ def explanation(plan: Plan, *, daily_users: int | None = None) -> Explanation:
     privacy = statement(plan, measured.population, measured.party_sizes)
     privacy = privacy.with_lineage(trace_plan(plan, Path("runs")), fingerprints)
 
-    protocol_class = type(plan.protocol)
     settings = _get_settings(plan.protocol)
-    standard_tables = to_standard({"protocol": {**settings, "name": schema.type_name(protocol_class)}})
 
     return Explanation(
         name=plan.name,
-        digest=str(plan.digest),
-        protocol=spellings.get_former_class_name(protocol_class),
+        digest=plan.digest,
+        protocol=type(plan.protocol).__name__,
         settings=_add_own_stopping_rule(settings, plan),
         waits=_describe_round(plan, plan.protocol.terms(), measured.population, measured.model_bytes, daily_users),
         disclosures=list(privacy.disclosures),
@@ -315,8 +309,6 @@ def explanation(plan: Plan, *, daily_users: int | None = None) -> Explanation:
         guarantee=privacy.guarantee,
         model_bytes=measured.model_bytes,
         remark="\n".join(remarks),
-        display_protocol=protocol_class.__name__,
-        display_settings=standard_tables["protocol"],
         privacy=privacy,
         training=list_effective_settings(plan),
         client_weights=describe_effective_weights(list_requirements(plan.protocol, stages(plan.aggregation))),
@@ -384,9 +376,8 @@ def _format_bytes(size: int) -> str:
 
 def _get_settings(protocol: Any) -> dict[str, Any]:
     """Return all of the protocol's settings, including defaults, which apply just as explicit values do."""
-    canonical = spellings.renames_of(type(protocol)).former_value
     return {
-        setting.name: schema.write(canonical(setting.name, getattr(protocol, setting.name)))
+        setting.name: schema.write(getattr(protocol, setting.name))
         for setting in fields(protocol)
         if not setting.metadata.get(schema.ASIDE)
     }

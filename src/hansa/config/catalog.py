@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from hansa.config import registry, spellings
 from hansa.config.built_in_entries import COMPONENTS
 
 
@@ -12,9 +11,4 @@ def describe(group: str) -> dict[str, tuple[str, str]]:
     >>> describe("stages")["median"]
     ('Byzantine-robust aggregation', 'Coordinate-wise median')
     """
-    former = spellings.NAMES.get(group, {})
-    # Through the former spelling, which an entry keeps if an installed package has taken its standard one.
-    return {
-        registry.standard_name(group, former.get(name, name)): (component.family, component.summary)
-        for name, component in COMPONENTS[group].items()
-    }
+    return {name: (component.family, component.summary) for name, component in COMPONENTS[group].items()}

@@ -9,7 +9,6 @@ from typing import Any, Final, NamedTuple
 
 from hansa.config import registry
 from hansa.config.built_in_entries import COMPONENTS
-from hansa.config.respell import to_standard
 from hansa.config.source_strings import TABLE_SCHEMES, Source, list_linked_sources
 from hansa.errors import ConfigError, MissingExtra
 
@@ -110,7 +109,6 @@ def plan_needs(table: Mapping[str, Any]) -> Iterator[Need]:
     This works on the raw TOML tables, because the plan cannot be built while a library is missing. Malformed tables are
     skipped; the plan parser reports them.
     """
-    table = to_standard(table)
     protocol = subtable(table, "protocol")
     learner = subtable(table, "learner")
     stages = table.get("aggregation")
@@ -150,7 +148,7 @@ def require_model_libraries(plan: str, machine: str) -> None:
     Raises:
         MissingExtra: it cannot. The message names ``machine`` and the extra, but no local path.
     """
-    learner = subtable(to_standard(tomllib.loads(plan)), "learner")
+    learner = subtable(tomllib.loads(plan), "learner")
     if learner.get("name") in ("script", "flower"):  # these may run in another Python
         return
 

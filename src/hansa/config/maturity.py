@@ -141,7 +141,7 @@ def _find_builtin_name(component: object, group: str) -> str:
     """Return the registered name of the built-in class that a component is or extends; empty if there is none."""
     for kind in type(component).__mro__:
         if kind.__module__.startswith("hansa.") and registry.name_of(group, kind):
-            return registry.standard_name(group, schema.type_name(kind) or "")
+            return schema.type_name(kind) or ""
     return ""
 
 
@@ -220,7 +220,7 @@ def _list_for_psi(psi: Any, inputs: Collection[str]) -> Iterator[Construction]:
         yield c.UNBALANCED_PSI
         return
 
-    if psi.standard_method != "kkrt":
+    if psi.method != "kkrt":
         yield c.ECDH_PSI
     if psi.may_use_kkrt:
         yield from (c.KKRT_PSI, c.OT_EXTENSION)

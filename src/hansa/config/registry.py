@@ -15,9 +15,6 @@ Hansa itself writes into a plan: they can be found, but no listing shows them.
 
 Importing a module runs its code, so an entry is imported only when it is needed. For plans from other parties,
 :func:`importing_only` also restricts imports to an allowlist.
-
-A renamed entry has two spellings, and lookups accept both. Users see the *standard* name, such as ``psi``. Digests,
-stored records and messages keep the former one, such as ``align``, which is therefore called *canonical*.
 """
 
 from __future__ import annotations
@@ -32,7 +29,7 @@ from types import ModuleType
 from typing import Any, Final, get_args
 
 from hansa._installation import get_machine
-from hansa.config import built_in_entries, spellings
+from hansa.config import built_in_entries
 from hansa.config.built_in_entries import ENTRIES, UNLISTED, Component, Group
 from hansa.config.checkpoints import names as checkpoint_names
 from hansa.errors import ConfigError, nearest
@@ -40,11 +37,8 @@ from hansa.errors import ConfigError, nearest
 GROUPS: Final[tuple[str, ...]] = get_args(Group)
 
 
-BUILT_IN: Final[Mapping[str, Mapping[str, str]]] = {
-    group: {spellings.NAMES.get(group, {}).get(name, name): place for name, place in entries.items()}
-    for group, entries in ENTRIES.items()
-}
-"""Import paths of the built-in entries, by group and canonical name. :func:`names` has the user-facing spellings."""
+BUILT_IN: Final[Mapping[str, Mapping[str, str]]] = ENTRIES
+"""Import paths of the built-in entries, by group and name."""
 
 ABSTRACT: Final[Mapping[str, str]] = {
     "hansa.core.protocol.base:Protocol": "protocols",
@@ -181,27 +175,8 @@ def _import_entry(group: str, name: str, import_path: str) -> Any:
         raise ConfigError(f"the {_singular(group)} {name!r} is declared at {import_path}, but {error}") from error
 
 
-class _Names(dict[str, str]):
-    """Import paths by standard name. Lookups also accept former spellings, but iteration does not yield them."""
-
-    def __init__(self, group: str, import_paths: Mapping[str, str]) -> None:
-        self._standard = {former: standard for standard, former in _aliases(group).items()}
-        by_standard_name = {self._standard.get(name, name): import_path for name, import_path in import_paths.items()}
-        dict.__init__(self, by_standard_name)
-
-    def __missing__(self, name: str) -> str:
-        """Look up a former spelling. ``dict`` calls this for a key that it lacks."""
-        return self[self._standard[name]]
-
-    def __contains__(self, name: object) -> bool:
-        return dict.__contains__(self, name) or name in self._standard
-
-    def get(self, name: str, default: Any = None) -> Any:
-        return dict.get(self, self._standard.get(name, name), default)
-
-
 def names(group: str) -> dict[str, str]:
-    """Map the standard names in ``group`` to import paths, built-in entries first and then plugins."""
+    """Map the names in ``group`` to import paths, built-in entries first and then plugins."""
     if group not in BUILT_IN:
         raise ConfigError(f"no group is named {group!r}; {nearest(group, BUILT_IN)}")
 
@@ -209,74 +184,35 @@ def names(group: str) -> dict[str, str]:
     for point in _entry_points(group):
         entries.setdefault(normalize_name(point.name), point.value)  # the first entry with a name keeps it
 
-    return _Names(group, entries)
-
-
-def canonical_name(group: str, name: str) -> str:
-    """Return the spelling of an entry that digests, stored records and messages use.
-
-    >>> canonical_name("protocols", "psi"), canonical_name("protocols", "fedavg")
-    ('align', 'fedavg')
-    """
-    return _aliases(group).get(normalize_name(name), name)
-
-
-def standard_name(group: str, name: str) -> str:
-    """Return the spelling of an entry to show to users.
-
-    >>> standard_name("protocols", "align")
-    'psi'
-    """
-    normalized = normalize_name(name)
-    for standard, former in _aliases(group).items():
-        if former == normalized:
-            return standard
-    return name
+    return entries
 
 
 def find_learner_entry(name: str) -> Component | None:
     """Return what is known of a built-in learner without importing its library; None for any other name."""
-    return built_in_entries.COMPONENTS["learners"].get(standard_name("learners", name))
+    return built_in_entries.COMPONENTS["learners"].get(normalize_name(name))
 
 
 def suggest(group: str, name: str) -> str:
-    """Return the suggestion that ends an error about an unknown entry.
-
-    If the name resembles an entry's former spelling, the standard spelling is suggested.
-    """
-    return spellings.suggest(name, {canonical_name(group, known): known for known in names(group)})
-
-
-def _aliases(group: str) -> dict[str, str]:
-    """Return the former spelling of each standard one.
-
-    A plugin that registered one of the standard names keeps it, because its plans would otherwise change their meaning.
-    """
-    if group not in spellings.NAMES:
-        return {}
-
-    plugin_names = {normalize_name(point.name) for point in _entry_points(group)}
-    return {standard: former for standard, former in spellings.NAMES[group].items() if standard not in plugin_names}
+    """Return the suggestion that ends an error about an unknown entry."""
+    return nearest(name, names(group))
 
 
 def name_of(group: str, kind: type) -> str | None:
-    """Return the canonical name of the class ``kind`` in ``group``, or None if it is no entry of the group."""
+    """Return the name of the class ``kind`` in ``group``, or None if it is no entry of the group."""
     import_path = f"{kind.__module__}:{kind.__qualname__}"
     entries = names(group)
     for name, entry_path in (*entries.items(), *UNLISTED.get(group, {}).items()):
         if entry_path == import_path:
-            return canonical_name(group, name)
+            return name
 
     # An entry may point to a package that re-exports the class. Importing is slow and runs code, so only the entries
     # whose names suggest this class are imported.
-    aliases = _aliases(group)
     for name, entry_path in entries.items():
-        canonical = aliases.get(name, name)
-        is_named_alike = kind.__name__.lower() in (name.replace("_", ""), canonical.replace("_", ""))
+        is_named_alike = kind.__name__.lower() == name.replace("_", "")
         is_built_in_class = entry_path.endswith(f":{kind.__name__}") and is_built_in(group, name)
         is_candidate = is_named_alike or is_built_in_class
         if is_candidate and may_find(group, name) and find(group, name) is kind:
-            return canonical
+            return name
 
     return None
 
@@ -288,8 +224,8 @@ def may_find(group: str, name: str) -> bool:
 
 
 def is_built_in(group: str, name: str) -> bool:
-    """Return whether ``name``, in either spelling, is an entry of Hansa itself."""
-    return canonical_name(group, normalize_name(name)) in BUILT_IN[group] or name in UNLISTED.get(group, {})
+    """Return whether ``name`` is an entry of Hansa itself."""
+    return normalize_name(name) in BUILT_IN[group] or name in UNLISTED.get(group, {})
 
 
 @cache

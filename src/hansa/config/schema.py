@@ -3,9 +3,6 @@
 The reader reports each validation error with its path and continues, so that the user sees all errors at once. Every
 reading function therefore takes the value's dotted path and a callback ``note``, and instead of raising it calls
 ``note`` and returns :data:`MISSING`. A container with such an item is :data:`MISSING` too, without a second error.
-
-A renamed setting has two spellings. Users see the *standard* one. The dataclass's field keeps the *former* one, which
-digests use and which is therefore also called *canonical*; see :mod:`hansa.config.spellings`.
 """
 
 from __future__ import annotations
@@ -20,8 +17,7 @@ from typing import Annotated, Any, Final, Literal, Union, final, get_args, get_o
 
 import msgspec
 
-from hansa.config import registry, spellings
-from hansa.core.stated_settings import set_stated_names
+from hansa.config import registry
 from hansa.core.terms import PartyCount, PartyShare, Quorum
 from hansa.errors import ConfigError, nearest
 
@@ -30,13 +26,10 @@ Note = Callable[[str, str], None]
 
 ASIDE: Final = "aside"
 """The key in a field's metadata that excludes the field from reading and writing."""
-ONCE_REQUIRED: Final = "once required"
-"""The key in the metadata of a field that has gained a default. It is always written, so that plans keep their digests."""
 
-FILE_DEFAULT: Final = "file default"
-"""The key in the metadata of a field whose default has changed. Its value is the former one, which a file that omits the
-setting still means, so that stored plans keep their digests and their meaning."""
 
+PLAIN_KEY: Final = "plain key"
+"""The key in a field's metadata whose value is the field's key in plain data. The reader accepts the field's name too."""
 SHARED: Final = "shared"
 """The key in a field's metadata that marks a setting of a base class, which is listed after the component's own."""
 
@@ -108,20 +101,19 @@ def read_entry(group: str, data: Any, place: str, note: Note) -> Any:
     return _read_named(data, place, note, lambda name: registry.find(group, name))
 
 
-def write(value: Any, defaults: bool = False, *, spelling: spellings.Spelling = "canonical") -> Any:
+def write(value: Any, defaults: bool = False) -> Any:
     """Convert a value to plain data; the inverse of :func:`read`.
 
     Args:
         value: a plan component or setting.
-        defaults: whether to include fields at their default. The result may then contain None, which TOML cannot express.
-        spelling: the spelling of names and settings.
+        defaults: whether to include fields at their default. The result may then contain None.
     """
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return _write_dataclass(value, defaults, spelling)
+        return _write_dataclass(value, defaults)
     if isinstance(value, Mapping):
-        return {str(key): write(item, defaults, spelling=spelling) for key, item in value.items()}
+        return {str(key): write(item, defaults) for key, item in value.items()}
     if isinstance(value, tuple | list):
-        return [write(item, defaults, spelling=spelling) for item in value]
+        return [write(item, defaults) for item in value]
     if isinstance(value, PartyShare):
         return value.to_plain()
     if value is None or isinstance(value, str | int | float | bool):
@@ -138,49 +130,33 @@ def _write_reference(definition: Any) -> str:
     return f"{module}:{definition.__qualname__}"
 
 
-def _write_dataclass(value: Any, defaults: bool, spelling: spellings.Spelling) -> dict[str, Any]:
+def _write_dataclass(value: Any, defaults: bool) -> dict[str, Any]:
     """Return a dataclass as a table of its settings, with its ``name`` if plans select it by one."""
-    kind = type(value)
-    table: dict[str, Any] = {}
-    name = type_name(kind)
-    if name is not None:
-        table["name"] = display_name(kind) if spelling == "standard" else name
+    name = type_name(type(value))
+    table: dict[str, Any] = {} if name is None else {"name": name}
 
-    renames = spellings.renames_of(kind)
     for field in list_setting_fields(value):
-        # A field has its former name, and its value is compared with the default in the former spelling too.
-        key = field.name
-        item = renames.former_value(key, getattr(value, key))
-        if not defaults and _is_default(field, item, renames) and ONCE_REQUIRED not in field.metadata:
-            continue
-
-        if spelling == "standard":
-            key = renames.standard(key)
-            item = renames.standard_value(key, item)
-        table[key] = write(item, defaults, spelling=spelling)
+        item = getattr(value, field.name)
+        if defaults or not _is_default(field, item):
+            table[field.metadata.get(PLAIN_KEY, field.name)] = write(item, defaults)
 
     return table
 
 
 def list_setting_fields(kind: Any) -> list[dataclasses.Field[Any]]:
-    """Return the fields of a dataclass that a file can set. They have their former names."""
+    """Return the fields of a dataclass that a file can set."""
     fields = [field for field in dataclasses.fields(kind) if field.init and not field.metadata.get(ASIDE)]
     return sorted(fields, key=lambda field: SHARED in field.metadata)
 
 
 def type_name(kind: type) -> str | None:
-    """Return the canonical name of a dataclass in a plan: its registered one, or in a union its own in lower case."""
+    """Return the name of a dataclass in a plan: its registered one, or in a union its own in lower case."""
     return _type_name(kind)
 
 
 def display_name(kind: type) -> str:
-    """Return the name of a class for messages: the standard spelling of its name in a plan, or else its own."""
-    name = type_name(kind) or kind.__name__
-    for group in spellings.NAMES:
-        standard = registry.standard_name(group, name)
-        if standard != name and registry.name_of(group, kind):
-            return standard
-    return name
+    """Return the name of a class for messages: its name in a plan, or else its own."""
+    return type_name(kind) or kind.__name__
 
 
 @lru_cache(maxsize=1024)
@@ -206,25 +182,25 @@ class UnknownSetting(str):
 
 
 def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
-    """Construct the dataclass ``kind`` from ``table``, whose keys may use standard or former spellings."""
+    """Construct the dataclass ``kind`` from ``table``."""
     hints = resolve_hints(kind)
-    renames = spellings.renames_of(kind)
     fields = {field.name: field for field in list_setting_fields(kind)}
+    names_by_key = {field.metadata[PLAIN_KEY]: name for name, field in fields.items() if PLAIN_KEY in field.metadata}
 
     # Read every setting that the table has, and then check that it has all the required ones.
     values: dict[str, Any] = {}
     valid = True
     for key, item in table.items():
         key_path = f"{place}.{key}" if place else key
-        name = renames.former(key)
+        name = names_by_key.get(key, key)
         if name not in fields:
-            message = f"{_describe_target(kind, place)} has no setting '{key}'; {renames.suggest(key, fields)}"
+            message = f"{_describe_target(kind, place)} has no setting '{key}'; {nearest(key, fields)}"
             note(key_path, UnknownSetting(message))
             valid = False
             continue
 
         if name in values:
-            note(key_path, spellings.given_twice(renames.standard(name), name))
+            note(key_path, f"'{name}' is given twice")
             valid = False
 
         value = read(hints[name], item, key_path, note)
@@ -235,22 +211,17 @@ def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
     for name, field in fields.items():
         is_required = field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
         if is_required and name not in values:
-            note(place, f"{_describe_target(kind, place)} needs the setting '{renames.standard(name)}'")
+            note(place, f"{_describe_target(kind, place)} needs the setting '{name}'")
             valid = False
-        if FILE_DEFAULT in field.metadata:
-            values.setdefault(name, field.metadata[FILE_DEFAULT])
 
     if not valid:
         return MISSING
 
     try:
-        component = kind(**values)
+        return kind(**values)
     except ConfigError as error:
         note(place, str(error))
         return MISSING
-
-    set_stated_names(component, table)  # a FILE_DEFAULT was passed too, but not stated
-    return component
 
 
 @lru_cache(maxsize=1024)
@@ -412,13 +383,10 @@ def _read_tuple(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
     return MISSING if any(value is MISSING for value in values) else tuple(values)
 
 
-def _is_default(field: dataclasses.Field[Any], value: Any, renames: spellings.Renames) -> bool:
-    """Return whether ``value``, in its former spelling, is the field's default. A plain default must match in type too."""
-    if FILE_DEFAULT in field.metadata:
-        return bool(field.metadata[FILE_DEFAULT] == value)
+def _is_default(field: dataclasses.Field[Any], value: Any) -> bool:
+    """Return whether ``value`` is the field's default. A plain default must match in type too."""
     if field.default is not dataclasses.MISSING:
-        default = renames.former_value(field.name, field.default)
-        return bool(type(default) is type(value) and default == value)
+        return bool(type(field.default) is type(value) and field.default == value)
     if field.default_factory is not dataclasses.MISSING:
         return bool(field.default_factory() == value)
     return False

@@ -20,7 +20,6 @@ import numpy as np
 
 from hansa.config.docstrings import parse_descriptions
 from hansa.config.schema import list_setting_fields, resolve_hints
-from hansa.config.spellings import renames_of
 from hansa.core.capabilities import TrainingSetting
 from hansa.core.introspection import get_signature
 from hansa.core.terms import PartyCount, PartyShare, Quorum
@@ -65,26 +64,20 @@ class Setting:
 
 
 def settings(part: Any) -> list[Setting]:
-    """Return a component's settings in their standard spelling, required ones first.
+    """Return a component's settings, required ones first.
 
     Args:
         part: a dataclass, or a function whose first parameter is not a setting.
     """
     defaults = _read_defaults(part)
     descriptions = parse_descriptions(part)
-    renames = renames_of(part)
 
-    entries = []
-    for declared_name, declared_default in defaults.items():
-        name = renames.standard(declared_name)
-        default = renames.standard_value(name, declared_default)
-        entries.append(Setting(name, default, descriptions.get(name, "")))
-
+    entries = [Setting(name, default, descriptions.get(name, "")) for name, default in defaults.items()]
     return sorted(entries, key=lambda setting: setting.default is not REQUIRED)
 
 
 def _read_defaults(part: Any) -> dict[str, Any]:
-    """Return each setting's default or :data:`REQUIRED`, by the name that the component's code declares."""
+    """Return each setting's default or :data:`REQUIRED`, by name."""
     if dataclasses.is_dataclass(part):
         return {field.name: get_default(field) for field in list_setting_fields(part)}
 
@@ -104,14 +97,14 @@ def coerce_fields(part: Any, *names: str) -> None:
 
     Args:
         part: the dataclass instance.
-        names: the fields to coerce, in the standard or a former spelling; all by default.
+        names: the fields to coerce; all by default.
 
     Raises:
         ConfigError: a value has the wrong type.
     """
     kind: type = type(part)
     for name, hint in _hints(kind):
-        is_selected = not names or name in names or renames_of(kind).former(name) in names
+        is_selected = not names or name in names
         if not is_selected:
             continue
 
@@ -265,11 +258,11 @@ def _coerce_tuple(hints: tuple[Any, ...], value: Any) -> Any:
 
 @lru_cache(maxsize=256)
 def _hints(kind: Hashable) -> tuple[tuple[str, Any], ...]:
-    """Return the standard name and the annotated type of each setting of a dataclass."""
+    """Return the name and the annotated type of each setting of a dataclass."""
     assert isinstance(kind, type) and dataclasses.is_dataclass(kind)
     hints = resolve_hints(kind)
     fields = [field.name for field in list_setting_fields(kind)]
-    return tuple((renames_of(kind).standard(name), hints[name]) for name in fields)
+    return tuple((name, hints[name]) for name in fields)
 
 
 def get_default(field: dataclasses.Field[Any]) -> Any:
@@ -310,10 +303,9 @@ def read_settings(learner: Any, *names: str) -> dict[str, TrainingSetting]:
     >>> read_settings(Solver(epochs=5), "epochs")
     {'epochs': TrainingSetting(value=5, is_default=False)}
     """
-    renames = renames_of(type(learner))
     settings = {}
     for name in names:
-        definition = learner.__dataclass_fields__[renames.former(name)]
+        definition = learner.__dataclass_fields__[name]
         value = getattr(learner, name)
         settings[name] = TrainingSetting(value, value == _get_shared_default(definition))
 

@@ -14,7 +14,7 @@ from typing import Final, Literal, final
 
 import msgspec
 
-from hansa.config import registry, spellings
+from hansa.config import registry
 from hansa.config.built_in_entries import COMPONENTS
 
 Maturity = Literal["stable", "experimental"]
@@ -118,16 +118,14 @@ def find_evidence(group: str, name: str) -> Evidence | None:
     >>> find_evidence("protocols", "fedavg").maturity
     'stable'
     """
-    return _index_by_canonical_name(group).get(registry.canonical_name(group, name))
+    return _index_by_name(group).get(registry.normalize_name(name))
 
 
 def list_stable(group: str) -> list[str]:
-    """Return the canonical names of a group's stable entries, which no plugin can take."""
-    return [name for name, evidence in _index_by_canonical_name(group).items() if evidence.maturity == "stable"]
+    """Return the names of a group's stable entries, which no plugin can take."""
+    return [name for name, evidence in _index_by_name(group).items() if evidence.maturity == "stable"]
 
 
 @cache
-def _index_by_canonical_name(group: str) -> dict[str, Evidence]:
-    """Key a group's evidence by the former spelling, which an entry keeps if a plugin has taken its standard one."""
-    former_names = spellings.NAMES.get(group, {})
-    return {former_names.get(name, name): evidence for evidence in load_evidence()[group] for name in evidence.names}
+def _index_by_name(group: str) -> dict[str, Evidence]:
+    return {name: evidence for evidence in load_evidence()[group] for name in evidence.names}

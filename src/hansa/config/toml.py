@@ -14,20 +14,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, final
 
-from hansa.config.respell import match_spelling, split_index, to_canonical, to_standard
-from hansa.config.spellings import Spelling, renames_in
 from hansa.config.text_files import STRING_OR_COMMENT, explain_syntax_error, read_text, reject_escaped_paths
 from hansa.errors import ConfigError
+from hansa.migrations.settings_files import upgrade_plan
 
 MOST: Final = 1 << 20
 """The maximum input length in characters; parsing that many takes a few seconds."""
+PLAN_FORMAT: Final = "hansa.plan/2"
+"""The value of ``format`` in a resolved plan, which has got its defaults and so gets no others."""
 NONE: Final = "{ none = true }"
 """The spelling of None. TOML has no null, and an omitted setting takes its default, which need not be None."""
 
-_NULL = re.compile(rf"{STRING_OR_COMMENT.pattern}|=[ \t]*+null\b", re.DOTALL)
-"""Matches ``= null``. It also matches strings and comments, so that a ``null`` within them is skipped."""
-_NULL_FLOAT: Final = "+0e-0_0_0"
-"""Stands for the ``null`` of earlier releases while parsing: a float in a spelling that no writer uses."""
 
 _MAX_KEY_SEGMENTS: Final = 16
 """The maximum number of segments in a dotted key, because tomllib's time and memory are quadratic in it."""
@@ -41,12 +38,19 @@ _ASSIGNMENT = re.compile(r"([A-Za-z0-9_.\-\"' ]+)=")
 
 
 def tables_of(text: str) -> dict[str, Any]:
-    """Parse untrusted TOML.
+    """Parse an untrusted plan.
 
-    :data:`NONE` is read as None, and so is ``null``, which is not TOML but occurs in the plans that 0.2.0 stored.
+    Raises:
+        ConfigError: as for :func:`parse_toml`, or the plan's protocol is ambiguous.
+    """
+    return upgrade_plan(parse_toml(text))
 
-    >>> tables_of('wait = { none = true }\\nsteps = null\\nname = "a = null"')
-    {'wait': None, 'steps': None, 'name': 'a = null'}
+
+def parse_toml(text: str) -> dict[str, Any]:
+    """Parse untrusted TOML, in which :data:`NONE` is read as None.
+
+    >>> parse_toml("wait = { none = true }")
+    {'wait': None}
 
     Raises:
         ConfigError: the input is not valid TOML, or exceeds the size or nesting limits.
@@ -60,23 +64,12 @@ def tables_of(text: str) -> dict[str, Any]:
         raise ConfigError(f"has a key of more than {_MAX_KEY_SEGMENTS} parts; quote it if its dots are not separators")
 
     try:
-        # tomllib has a hook only for floats, so null is written as a special float, which the hook turns into None.
-        without_null = _NULL.sub(_replace_null, text)
-        tables = tomllib.loads(without_null, parse_float=_parse_float_or_null)
+        tables = tomllib.loads(text)
         return {key: restore_none(value) for key, value in tables.items()}
     except RecursionError:
         raise ConfigError("is not TOML that can be parsed: its lists or tables nest too deep") from None
     except ValueError as error:  # TOMLDecodeError, or an integer with thousands of digits
         raise ConfigError(describe_error(text, error)) from None
-
-
-def _replace_null(match: re.Match[str]) -> str:
-    """Rewrite a match of :data:`_NULL` if it is an assignment, and keep a string or comment as it is."""
-    return f"= {_NULL_FLOAT}" if match[0].startswith("=") else match[0]
-
-
-def _parse_float_or_null(number: str) -> float | None:
-    return None if number == _NULL_FLOAT else float(number)
 
 
 def read_toml_text(path: Path) -> str:
@@ -126,7 +119,7 @@ class Lines:
 
     Args:
         source: the file name.
-        numbers: line numbers by dotted path, with list indices in brackets: ``aggregation[0].bound``.
+        numbers: line numbers by dotted path, with list indices in brackets: ``aggregation[0].clip_norm``.
     """
 
     source: str = ""
@@ -135,13 +128,7 @@ class Lines:
     @staticmethod
     def of(text: str, source: str) -> Lines:
         """Read the lines of headers and plain assignments; any other key gets the line of its table."""
-        numbers = _find_key_lines(text)
-
-        # Errors name a setting by its standard spelling, whichever one the file has.
-        for path, number in list(numbers.items()):
-            numbers.setdefault(_to_standard_path(path), number)
-
-        return Lines(source, numbers)
+        return Lines(source, _find_key_lines(text))
 
     def find(self, place: str) -> int:
         """Return the line of ``place``, or of the nearest table around it; 0 where the file has neither."""
@@ -159,7 +146,7 @@ class Lines:
 
 
 def _find_key_lines(text: str) -> dict[str, int]:
-    """Return the first line of each header and plain assignment, by its dotted path as the file spells it."""
+    """Return the first line of each header and plain assignment, by its dotted path."""
     numbers: dict[str, int] = {}
     array_lengths: dict[str, int] = {}  # how often each [[header]] has occurred so far
     table_prefix = ""
@@ -190,20 +177,8 @@ def _unquote(key: str) -> str:
     return key.strip().replace('"', "").replace("'", "")
 
 
-def _to_standard_path(path: str) -> str:
-    """Return a dotted path in a hub's or node's file, or in a plan's ``[deployment]``, in the standard spelling."""
-    renames = renames_in("hub.toml") | renames_in("node.toml")
-    parts = []
-    for part in path.split("."):
-        key, bracket, index = part.partition("[")
-        parts.append(renames.standard(key) + bracket + index)
-        # The next key belongs to this table, which has its own renamed keys.
-        renames = renames_in(renames.former(key))
-    return ".".join(parts)
-
-
 def put(data: dict[str, Any], path: str, value: Any) -> None:
-    """Set a dotted key in parsed TOML, in whichever spelling the file uses, creating missing tables.
+    """Set a dotted key in parsed TOML, creating missing tables.
 
     >>> data = {"protocol": {"rounds": 5}}
     >>> put(data, "protocol.stop.target", 0.9)
@@ -219,7 +194,7 @@ def put(data: dict[str, Any], path: str, value: Any) -> None:
     if not all(keys):
         raise ConfigError(f"{path!r} names no setting; expected TABLE.SETTING")
 
-    *tables, setting = match_spelling(data, keys)
+    *tables, setting = keys
     if split_index(setting)[1] is not None:
         raise ConfigError(f"{path}: an item of a list cannot be replaced; set one of its settings, or the whole list")
 
@@ -230,6 +205,16 @@ def put(data: dict[str, Any], path: str, value: Any) -> None:
             raise ConfigError(f"{path}: {name!r} is not a table; write the setting in the plan")
 
     data[setting] = value
+
+
+def split_index(key: str) -> tuple[str, int | None]:
+    """Split one key of a dotted path into its name and its index, if it has one.
+
+    >>> split_index("aggregation[1]"), split_index("protocol")
+    (('aggregation', 1), ('protocol', None))
+    """
+    match = re.fullmatch(r"(\w+)\[([0-9]{1,6})\]", key)
+    return (key, None) if match is None else (match[1], int(match[2]))
 
 
 def select_item(items: Any, index: int, path: str) -> Any:
@@ -264,27 +249,6 @@ def to_toml(table: Mapping[str, Any]) -> str:
 
 def _format_assignments(table: Mapping[str, Any]) -> str:
     return "".join(f"{_format_key(key)} = {inline(value)}\n" for key, value in table.items())
-
-
-def respell_text(text: str, spelling: Spelling) -> str:
-    """Return a plan's TOML in the standard or the canonical spelling; comments are lost if anything changes.
-
-    Text that is not valid TOML, or that cannot be written back faithfully, is returned as it is.
-
-    >>> respell_text('aggregation = [{ name = "clip", bound = 1.0 }]', "standard").splitlines()
-    ['[[aggregation]]', 'name = "clip"', 'clip_norm = 1.0']
-    """
-    try:
-        tables = tables_of(text)
-        respelled = to_standard(tables) if spelling == "standard" else to_canonical(tables)
-        if respelled == tables:
-            return text
-
-        # The text is untrusted, and an owner approves what is shown, so check that the result means the same.
-        written = to_toml(respelled)
-        return written if tables_of(written) == respelled else text
-    except ConfigError, AttributeError, TypeError:  # to_toml expects a plan's types, and no dates
-        return text
 
 
 def _needs_header(value: Any) -> bool:

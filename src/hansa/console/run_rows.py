@@ -11,7 +11,6 @@ from hansa.artifacts.manifest import flatten
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
-from hansa.config.respell import to_standard
 from hansa.learners.metrics import Declarations
 from hansa.reporting import facts
 from hansa.reporting.experiments.run_totals import summarize_run
@@ -73,12 +72,12 @@ def display_name(run: SavedRun) -> str:
 
 
 def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a plan's settings by dotted name, in the standard spelling, with its stages also as one pipeline.
+    """Return a plan's settings by dotted name, with its stages also as one pipeline.
 
-    >>> flatten_settings({"name": "a", "aggregation": [{"name": "clip", "bound": 1.0}, {"name": "mean"}]})["aggregation"]
+    >>> flatten_settings({"name": "a", "aggregation": [{"name": "clip", "clip_norm": 1.0}, {"name": "mean"}]})["aggregation"]
     'clip | mean'
     """
-    flattened = flatten(to_standard(settings))
+    flattened = flatten(settings)
     stages = [key for key in flattened if key.startswith("aggregation[") and key.endswith("].name")]
     pipeline = " | ".join(str(flattened.pop(key)) for key in stages)
     flattened.pop("name", None)

@@ -15,17 +15,16 @@ from typing import Any, Final, final
 from unicodedata import normalize
 
 from hansa.config import schema
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.source_strings import Source
 from hansa.config.text_files import explain_syntax_error
-from hansa.config.toml import read_toml_text, tables_of
+from hansa.config.toml import parse_toml, read_toml_text
+from hansa.core.table.codebook_keys import RECIPE_STD
 from hansa.data.dataset import Dataset
 from hansa.data.standardization import moments
 from hansa.errors import ConfigError, DataError
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class CodebookEntry:
     """The encoding of one column.
@@ -46,7 +45,7 @@ class CodebookEntry:
     categories: tuple[str, ...] = ()
     fill: float | None = None
     mean: float = 0.0
-    std: float = 1.0
+    std: float = field(default=1.0, metadata={schema.PLAIN_KEY: RECIPE_STD})
     range: tuple[float, float] | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
@@ -110,7 +109,7 @@ def _read_file(path: Path) -> Any:
         text = normalize("NFC", read_toml_text(path))  # as the cells of a table are
         if text.lstrip().startswith("{") or path.suffix.lower() == ".json":
             return json.loads(text)
-        return tables_of(text)
+        return parse_toml(text)
     except json.JSONDecodeError as error:
         raise DataError(
             f"cannot read codebook {path}: is not JSON: {error}{explain_syntax_error(text, error.lineno)}"

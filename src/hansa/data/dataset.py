@@ -16,9 +16,7 @@ from typing import Any, Final, Protocol, final, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
-from hansa.config.aliases import accepts_spellings_of
 from hansa.config.settings import shown
-from hansa.config.spellings import TABLE_SOURCE
 from hansa.core import fitted_steps
 from hansa.core.examples import Examples, has_index_names
 from hansa.core.party import Roster
@@ -378,7 +376,6 @@ NO_TARGETS: Final = np.zeros(0)
 """What a reader passes to :func:`arrays` as ``y`` once it has checked that the rows need no targets."""
 
 
-@accepts_spellings_of(TABLE_SOURCE)
 def arrays(
     x: npt.ArrayLike,
     y: npt.ArrayLike | None,

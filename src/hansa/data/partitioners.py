@@ -13,7 +13,6 @@ from typing import Any, final
 import numpy as np
 import numpy.typing as npt
 
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.rng import Key
 from hansa.data.conversion import is_missing
 from hansa.data.dataset import Assignment, Dataset, Partitioner
@@ -61,7 +60,6 @@ class IID:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class Dirichlet:
     """Dirichlet label skew: each class k is split among the parties in proportions p_k ~ Dir(alpha, ..., alpha).
@@ -206,7 +204,6 @@ class LabelLimited:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class QuantitySkew:
     """Quantity skew: parties hold uniform samples whose sizes follow a log-normal distribution or a power law.

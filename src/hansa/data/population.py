@@ -21,8 +21,6 @@ from typing import Any, NamedTuple, TypeGuard
 import numpy as np
 import numpy.typing as npt
 
-from hansa.config.aliases import accepts_spellings_of
-from hansa.config.spellings import TABLE_SOURCE
 from hansa.core import fitted_steps
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.examples import Examples, Shard, weights_of
@@ -90,7 +88,6 @@ class _RowLayout(NamedTuple):
     has_test: list[bool]
 
 
-@accepts_spellings_of(TABLE_SOURCE)
 def from_parties(
     parties: Mapping[str, Any],
     *,

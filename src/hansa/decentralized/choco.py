@@ -21,7 +21,6 @@ from msgspec.structs import replace
 
 from hansa.aggregation.compression.downlink import Broadcast, Change, apply_changes, hash_model
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party
@@ -90,7 +89,6 @@ class ChocoState(PeerState, frozen=True):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Choco(Gossip):
     """CHOCO-SGD: D-PSGD in which a peer sends the compressed difference between its model and its public copy.

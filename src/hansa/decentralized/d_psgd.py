@@ -19,7 +19,6 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Learner, get_full_model, has_local_statistics
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
@@ -68,7 +67,6 @@ class PeerModel(Numbered, frozen=True):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class DecentralizedSGD(Gossip):
     """D-PSGD: in each round a peer averages its model with its neighbours' and adds its local update.

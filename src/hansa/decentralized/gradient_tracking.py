@@ -12,13 +12,12 @@ Graphs", SIAM Journal on Optimization 2017, arXiv:1607.03218.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final, final
 
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.config.schema import ONCE_REQUIRED
 from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
@@ -94,7 +93,7 @@ class GradientTracking(Gossip):
         rounds: the number of rounds. Several steps per round make the tracker unstable, so the default has many rounds.
     """
 
-    rounds: int = field(default=300, metadata={ONCE_REQUIRED: True})
+    rounds: int = 300
 
     def requirements(self) -> Requirements:
         return Requirements(optimizer=LINEAR_STEPS)

@@ -25,8 +25,6 @@ import numpy as np
 from hansa.aggregation.statistics.agreed_scaling import SiteMoments
 from hansa.aggregation.statistics.moments import describe_hidden
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
-from hansa.config.schema import ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import (
     TRAINING_OPTIONS,
@@ -121,7 +119,6 @@ class PeerState(Message, frozen=True):
 S = TypeVar("S", bound=PeerState)
 
 
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Gossip(Protocol):
     """The settings shared by all decentralized methods.
@@ -144,7 +141,7 @@ class Gossip(Protocol):
 
     uses = frozenset({"learner"})
 
-    rounds: int = field(default=30, metadata={ONCE_REQUIRED: True})
+    rounds: int = 30
     topology: Topology = field(default_factory=Ring)
     steps: int | Literal["epochs"] | None = 1
     deadline: float = 600.0

@@ -14,7 +14,6 @@ from typing import Final, final
 
 import numpy as np
 
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
@@ -39,7 +38,6 @@ class Topology(ABC):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Ring(Topology):
     """A ring: a peer's neighbours are the next ``neighbors_per_side`` peers on both sides.
@@ -116,7 +114,6 @@ class Star(Topology):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Exponential(Topology):
     """The exponential graph: neighbours at distances 1, 2, 4, 8, ..., for logarithmic degree and diameter.
@@ -303,7 +300,6 @@ class ErdosRenyi(Topology):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class SmallWorld(Topology):
     """A Watts-Strogatz small-world graph: a ring in which each edge is rewired to a random peer with some probability.

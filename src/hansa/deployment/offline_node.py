@@ -191,7 +191,7 @@ def _describe_substitutes(plan: Plan, select: Callable[[Any], Any]) -> str:
     for component in (plan.protocol, *stages(plan.aggregation)):
         substitute = select(component)
         if substitute is not component:
-            before, after = (schema.write(each, spelling="standard") for each in (component, substitute))
+            before, after = (schema.write(each) for each in (component, substitute))
             settings += _list_changes(before, after)
 
     return " and ".join(settings)

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from math import isfinite
 from typing import final
 
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.terms import PartyCount
 from hansa.errors import ConfigError
 
@@ -27,7 +26,6 @@ class Placement:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Deployment:
     """The placement of a plan on a federation. It is not part of the plan digest that the parties agree to.

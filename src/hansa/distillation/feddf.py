@@ -9,11 +9,10 @@ Reference: Lin, Kong, Stich and Jaggi, "Ensemble Distillation for Robust Model F
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, final
 
 from hansa.config import validation
-from hansa.config.schema import ONCE_REQUIRED
 from hansa.core.privacy.threat_model import SiteOutput, ThreatModel
 from hansa.distillation.client import Method
 from hansa.distillation.server import Distilling
@@ -52,7 +51,7 @@ class FedDF(Distilling):
     For the other arguments, see :class:`~hansa.distillation.server.Distilling`.
     """
 
-    rounds: int = field(default=30, metadata={ONCE_REQUIRED: True})
+    rounds: int = 30
 
     contributes = "model update and scores for the public examples"
 

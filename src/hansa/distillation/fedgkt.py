@@ -24,8 +24,6 @@ from typing import Any, ClassVar, Final, final
 import numpy as np
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
-from hansa.config.schema import ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Feature, Requirements, check_components
 from hansa.core.disclosure import OutputChecker
@@ -134,7 +132,6 @@ class SmallNetwork(Message, frozen=True):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedGKT(Protocol):
     """FedGKT: clients train small networks and send features, on which the server trains a large one (He et al., 2020).
@@ -164,7 +161,7 @@ class FedGKT(Protocol):
 
     uses = frozenset({"learner"})
 
-    rounds: int = field(default=30, metadata={ONCE_REQUIRED: True})
+    rounds: int = 30
     distillation: Distillation = field(default_factory=Distillation)
     body: Learner = field(default_factory=lambda: MLP(hidden=(16,), loss="mse"))
     head: Learner = field(default_factory=Softmax)

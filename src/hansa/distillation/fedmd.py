@@ -10,8 +10,6 @@ from dataclasses import dataclass, field, replace
 from typing import Final, final
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
-from hansa.config.schema import ONCE_REQUIRED
 from hansa.core.capabilities import Feature, Requirements
 from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
@@ -26,7 +24,6 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedMD(Distilling):
     """FedMD: each client trains its own architecture and distils from all clients' average logits (Li and Wang, 2019).
@@ -63,7 +60,7 @@ class FedMD(Distilling):
     For the other arguments, see :class:`~hansa.distillation.server.Distilling`.
     """
 
-    rounds: int = field(default=30, metadata={ONCE_REQUIRED: True})
+    rounds: int = 30
     learners: Mapping[str, Learner] = field(default_factory=dict)
     pretrain_epochs: int | None = None
 

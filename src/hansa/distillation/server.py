@@ -21,7 +21,6 @@ from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.aggregation.statistics.moments import describe_hidden
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import TRAINING_OPTIONS, Feature, Requirements, check_components
 from hansa.core.encoded_tensors import omit_buffers
@@ -105,7 +104,6 @@ class AverageScores(Message, frozen=True):
     agreement: bytes = b""
 
 
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Distilling(Protocol):
     """Base class of the protocols that exchange logits on a public dataset.

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, final, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.registry import PRETRAINED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Capabilities, Feature, LearnerFacts, get_capabilities, get_learner_facts
@@ -63,7 +62,6 @@ class Head(
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Pretrained:
     """Train a small head on the features of a frozen, pretrained network.

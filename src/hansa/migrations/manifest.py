@@ -2,18 +2,51 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, Final
+
+from hansa.migrations.settings_files import upgrade_keys, upgrade_plan
+from hansa.migrations.stored_plan import upgrade_tables
+
+_PARTITIONERS: Final = {"Dirichlet": "partitioners.dirichlet", "QuantitySkew": "partitioners.quantity_skew"}
+"""The partitioners with a renamed setting. A manifest knows them by their classes."""
 
 
 def upgrade_manifest(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return a manifest with today's keys. Up to 0.8.0, the output checker's ``check_inference`` was stored as ``at_node``.
+    """Return a manifest with today's keys.
 
     >>> upgrade_manifest({"simulation": {"node": {"min_rows": 5, "at_node": True}}})
     {'simulation': {'node': {'min_rows': 5, 'check_inference': True}}}
     """
-    match stored:
-        case {"simulation": {"node": {"at_node": checks_inference, **checker}} as simulation}:
-            node = {**checker, "check_inference": checks_inference}
-            return {**stored, "simulation": {**simulation, "node": node}}
+    upgraded = dict(stored)
+    if isinstance(stored.get("plan"), Mapping):
+        upgraded["plan"] = upgrade_tables(stored["plan"])
+    if isinstance(stored.get("simulation"), Mapping):
+        upgraded["simulation"] = _upgrade_simulation(stored["simulation"])
+    if isinstance(stored.get("data"), Mapping):
+        upgraded["data"] = {role: _upgrade_data(record) for role, record in stored["data"].items()}
+    return upgraded
 
-    return stored
+
+def _upgrade_simulation(simulation: Mapping[str, Any]) -> dict[str, Any]:
+    upgraded = dict(simulation)
+    match simulation:
+        case {"node": {"at_node": checks_inference, **checker}}:
+            upgraded["node"] = {**checker, "check_inference": checks_inference}
+
+    if "attacks" in simulation:
+        upgraded |= upgrade_plan({"attacks": simulation["attacks"]})
+    return upgraded
+
+
+def _upgrade_data(record: Any) -> Any:
+    """Upgrade the record of one role's data, whose ``source`` and ``settings`` come from a plan's ``[data]``."""
+    match record:
+        case {"source": dict(source)}:
+            record = {**record, "source": upgrade_plan({"data": source})["data"]}
+
+    match record:
+        case {"settings": {"partition": {"name": str(name)} as partition} as settings}:
+            table = _PARTITIONERS.get(name, f"partitioners.{name}")
+            record = {**record, "settings": {**settings, "partition": upgrade_keys(table, partition)}}
+    return record

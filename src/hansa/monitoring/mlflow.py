@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote
 
 from hansa.artifacts.manifest import flatten
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
-from hansa.config.toml import respell_text, tables_of
+from hansa.config.toml import tables_of
 from hansa.errors import ConfigError, MissingExtra
 from hansa.monitoring import delivery
 from hansa.monitoring.delivery import Delivery, LocalDelivery, Point, Service
@@ -203,7 +203,7 @@ class _Run:
 
     def _log_plan_file(self) -> None:
         if not self._has_plan_file:
-            self._client.log_text(self._id, respell_text(self._info.plan, "standard"), "plan.toml")
+            self._client.log_text(self._id, self._info.plan, "plan.toml")
             self._has_plan_file = True
 
     def log(self, points: Sequence[Point]) -> None:

@@ -55,9 +55,7 @@ from hansa.artifacts.saved_run import read_tail
 from hansa.artifacts.strict_json import dumps
 from hansa.artifacts.unfinished_model import read_mark
 from hansa.config.bundles.format import FILE as BUNDLE_FILE
-from hansa.config.respell import to_standard
-from hansa.config.spellings import Spelling
-from hansa.config.toml import respell_text, to_toml
+from hansa.config.toml import to_toml
 from hansa.core.csv_output import format_csv
 from hansa.core.learner import Learner
 from hansa.core.metric_names import read_figures
@@ -65,6 +63,7 @@ from hansa.core.params import Params
 from hansa.core.platforms import fsync, write_atomically
 from hansa.core.protocol import Verdict
 from hansa.core.round_notes import RoundNote
+from hansa.core.table.codebook_keys import to_file_keys
 from hansa.core.tensor import Array
 from hansa.core.update import Credit
 from hansa.data import FederatedData
@@ -115,12 +114,10 @@ class RunFolder:
         resume: bool = False,
         replace: bool = False,
         *,
-        spelling: Spelling = "standard",
         sync: bool = True,
     ) -> None:
         self._syncs = sync
         self.path = path
-        self._spelling = spelling
         self._resumes = resume
         if not resume and not replace and holds_run(path):
             raise ConfigError(
@@ -152,11 +149,11 @@ class RunFolder:
                 (self.path / name).unlink(missing_ok=True)
 
         self._lineage = "" if info.statement is None else info.statement.dump_lineage(info.name)
-        self._replace("plan.toml", respell_text(info.plan, self._spelling).encode())
+        self._replace("plan.toml", info.plan.encode())
         if info.bundle:
             self._replace(BUNDLE_FILE, info.bundle)
         if info.learned_codebook:
-            self._replace("codebook.toml", to_toml(to_standard({"codebook": info.learned_codebook})).encode())
+            self._replace("codebook.toml", to_toml({"codebook": to_file_keys(info.learned_codebook)}).encode())
 
         self._replace("environment.json", _encode_json(formats.ENVIRONMENT.mark(environment())))
         self._status = _build_initial_status(info)

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any, final
 
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
-from hansa.config.toml import respell_text
 from hansa.errors import MissingExtra
 
 
@@ -65,7 +64,7 @@ class TensorBoard:
             self._add(info.first_round + 1, session_log=log)
 
         self._last_round = info.first_round
-        self._add_text("plan", f"```toml\n{respell_text(info.plan, 'standard')}\n```", 0)
+        self._add_text("plan", f"```toml\n{info.plan}\n```", 0)
         metadata = {"digest": info.digest, "parties": info.parties, "parameters": info.parameters}
         self._add_text("run", "\n".join(f"- {name}: {value}" for name, value in metadata.items()), 0)
 

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field, fields
 from enum import StrEnum
 from typing import ClassVar, Final, Literal, Self, TypeAlias, cast, final
 
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner
@@ -110,7 +109,6 @@ class Insight:
         return self.honest()
 
 
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Attack(ABC):
     """Base class of poisoning attacks, which change the corrupt parties' examples, their updates, or both.

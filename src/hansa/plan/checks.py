@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import re
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -13,10 +12,8 @@ from hansa.config.settings import shown
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.initial_model import GRAPHS, OTHER_MODEL, SCHEME, UNTRAINED, files_of
 from hansa.core.learner import Learner, TreeLearner
-from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
 from hansa.core.study import Study
-from hansa.plan import digests
 from hansa.plan.defaults import NoLearner, make_plain_mean
 
 _INPUT_PATTERN: Final = re.compile(rf"run:(?!{SCHEME})[^\s/]+|{SCHEME}[0-9a-f]{{64}}")
@@ -88,7 +85,7 @@ def check_learner(protocol: Protocol, learner: Learner) -> list[str]:
 
     if needs_learner and isinstance(learner, TreeLearner) and not only_scores:
         # Another package's protocol may know how to combine trees.
-        built_in = (registry.standard_name("protocols", entry) for entry in registry.BUILT_IN["protocols"])
+        built_in = (entry for entry in registry.BUILT_IN["protocols"])
         required = learner.grown_by
         if required != protocol_name and protocol_name in built_in:
             errors.append(f"{type(learner).__name__}: trees cannot be averaged; write protocol = '{required}'")
@@ -103,14 +100,7 @@ def check_aggregation(protocol: Protocol, aggregation: Aggregation[Any, Any]) ->
         return []
 
     protocol_name = schema.display_name(type(protocol))
-    message = f"{protocol_name} uses no aggregation, so its stages would do nothing: remove [[aggregation]]"
-    names = [schema.type_name(type(part)) for part in (protocol, *stages(aggregation))]
-    if not digests.ignored_stages(*names):
-        return [message]
-
-    # 0.1.0 accepted this plan, so it stays valid.
-    warnings.warn(message, stacklevel=_STACKLEVEL_OF_CALLER)
-    return []
+    return [f"{protocol_name} uses no aggregation, so its stages would do nothing: remove [[aggregation]]"]
 
 
 def check_inputs(inputs: Mapping[str, str]) -> list[str]:

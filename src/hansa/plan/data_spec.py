@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any, final
 
 from hansa.config import schema
-from hansa.config.respell import to_canonical
 from hansa.config.source_strings import Source, list_linked_sources
 from hansa.errors import ConfigError
 
@@ -47,11 +46,6 @@ class DataSpec:
             raise ConfigError(
                 "a plan is stored and shared, so it cannot hold a password; use sql:env:NAME or sql:file:PATH"
             )
-
-        # A source's options are plain data, so they need one spelling for equal plans to have equal digests.
-        given = {name: getattr(self, name) for name in ("source", "roles", "options", "sites")}
-        for name, value in to_canonical({"data": given})["data"].items():
-            object.__setattr__(self, name, value)
 
     @property
     def population(self) -> int | None:

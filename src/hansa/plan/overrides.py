@@ -15,10 +15,8 @@ from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from hansa.config import registry, schema
-from hansa.config.respell import match_spelling, require_one_spelling, split_index
 from hansa.config.settings import settings
-from hansa.config.spellings import renames_of
-from hansa.config.toml import put, to_toml
+from hansa.config.toml import put, split_index, to_toml
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.pipeline import stages
 from hansa.errors import ConfigError
@@ -64,7 +62,6 @@ def override_settings(tables: dict[str, Any], overrides: Sequence[Override], fol
             _spell_out_aggregation(tables, folder)
         new_places += _open_path(tables, path)
         put(tables, path, deepcopy(value))  # a longer path may write into this value
-    require_one_spelling(tables, [override.path for override in overrides])
 
     # A table that has been given a name selects another component, whose own defaults apply.
     unfilled_places = [place for place in new_places if _lacks_name(_get_table(tables, place))]
@@ -83,7 +80,7 @@ def override_settings(tables: dict[str, Any], overrides: Sequence[Override], fol
 def _open_path(tables: dict[str, Any], path: str) -> list[Place]:
     """Replace each bare name on the way to a setting by a table with that name, and return the tables that the plan lacks."""
     keys = [key.strip() for key in path.split(".")]
-    *table_keys, _ = match_spelling(tables, keys)
+    *table_keys, _ = keys
     if not table_keys or split_index(table_keys[0])[0] not in _WITH_COMPONENTS:
         return []
 
@@ -157,21 +154,7 @@ def _find_default_table(
     default_table: dict[str, Any] = schema.write(default)
     if place == ("privacy",):  # this table's key already selects its class, so a plan file gives it no name
         default_table.pop("name", None)
-    return _respell_like(_get_table(tables, place), default_table, default)
-
-
-def _respell_like(table: Mapping[str, Any], default_table: Mapping[str, Any], default: Any) -> dict[str, Any]:
-    """Return a default's table with each key in the spelling that the overrides use, so that no setting appears twice."""
-    renames = renames_of(type(default))
-    spellings = {renames.former(key): key for key in table}
-
-    respelled = {}
-    for name, value in default_table.items():
-        key = spellings.get(name, name)
-        if isinstance(value, Mapping) and isinstance(table.get(key), Mapping):
-            value = _respell_like(table[key], value, getattr(default, name))
-        respelled[key] = value
-    return respelled
+    return default_table
 
 
 def _spell_out_aggregation(tables: dict[str, Any], folder: Path | None) -> None:

@@ -28,18 +28,17 @@ from typing import Any, Final, NamedTuple
 from hansa.config import registry, schema
 from hansa.config.bundles.format import DIGEST, Code
 from hansa.config.plan_files import open_modules, replace_files_by_digest
-from hansa.config.respell import PLAN
-from hansa.config.spellings import given_twice, renames_in
-from hansa.config.toml import Lines, tables_of
+from hansa.config.toml import PLAN_FORMAT, Lines, tables_of
 from hansa.core.learner import Learner
 from hansa.core.pipeline_typing import compose
 from hansa.core.protocol import Protocol, get_protocol_facts
 from hansa.core.study import STUDY_KEYS, parse_study
 from hansa.core.study.labels import separate_labels
-from hansa.errors import ConfigError, PlanError
+from hansa.errors import ConfigError, PlanError, nearest
 from hansa.plan.bundled_code import names_user_code, wrap_learner
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.defaults import add_implied_clip
+from hansa.plan.resolved import NON_DEFAULT
 
 BESIDE: Final = frozenset({"simulation", "deployment", "search", "grid"})
 """Tables that may appear in a plan file but are not part of the plan."""
@@ -52,7 +51,20 @@ STARTER_MARK: Final = (
 )
 
 _PLAN_KEYS: Final = frozenset(
-    {"name", "seed", "protocol", "learner", "aggregation", "data", "inputs", "codebook", "privacy", "code"}
+    {
+        "format",
+        NON_DEFAULT,
+        "name",
+        "seed",
+        "protocol",
+        "learner",
+        "aggregation",
+        "data",
+        "inputs",
+        "codebook",
+        "privacy",
+        "code",
+    }
     | {"published_constructions_only", "defaults", "preparation", "purpose", "checkpoints", "labels", *STUDY_KEYS}
 )
 
@@ -110,16 +122,12 @@ def parse_file(text: str, tables: Mapping[str, Any], source: str, folder: Path |
 
 def _check_keys(document: Mapping[str, Any], tables: Mapping[str, Any], note: schema.Note) -> None:
     """Report the top-level keys that belong neither to the plan nor to the tables beside it."""
-    renames = renames_in(PLAN)  # a renamed key is accepted in its former spelling too, but not in both at once
     known = _PLAN_KEYS | BESIDE | {STARTER, *tables}
     for key in document:
-        standard = renames.standard(key)
         if key == ATTACK and key not in tables:
             note(key, "attacks are only supported in simulation; remove the [[attack]] tables")
-        elif standard not in known:
-            note(key, f"a plan has no table or setting '{key}'; {renames.suggest(key, map(renames.former, known))}")
-        elif standard != key and standard in document:
-            note(key, given_twice(standard, key))
+        elif key not in known:
+            note(key, f"a plan has no table or setting '{key}'; {nearest(key, known)}")
 
 
 def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema.Note) -> dict[str, Any]:
@@ -164,9 +172,13 @@ def _parse_scalars(document: Mapping[str, Any], note: schema.Note) -> dict[str, 
     values: dict[str, Any] = {}
     scalar_types = {"name": str, "purpose": str, "seed": int, "published_constructions_only": bool, "defaults": str}
     for key, value in document.items():
-        setting = renames_in(PLAN).standard(key)
-        if setting in scalar_types:
-            values[setting] = schema.read(scalar_types[setting], value, key, note)
+        if key in scalar_types:
+            values[key] = schema.read(scalar_types[key], value, key, note)
+
+    if "format" in document:
+        values["is_resolved"] = True
+        if document["format"] != PLAN_FORMAT:
+            note("format", f"expected {PLAN_FORMAT!r}; a later release of Hansa may have written this plan")
 
     if STARTER in document:  # only its type is checked, because it is not part of the plan
         schema.read(bool, document[STARTER], STARTER, note)
@@ -256,7 +268,7 @@ def _parse_aggregation(document: Mapping[str, Any], protocol: object, note: sche
         return schema.MISSING
 
     # A secure sum needs a clip before it. A plan may omit that if the protocol or the plan's other tables imply one.
-    stated_names = [registry.standard_name("stages", table["name"]) for table in tables]
+    stated_names = [table["name"] for table in tables]
     stages = add_implied_clip(protocol, stages)
     lacks_clip = stated_names == ["secure_sum"] and len(stages) == 1
     if lacks_clip and ("defaults" in document or "preparation" in document):

@@ -12,7 +12,6 @@ from operator import or_
 from typing import Any
 
 from hansa.config.schema import list_setting_fields
-from hansa.config.spellings import renames_of
 from hansa.core.capabilities import get_stage_facts
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation, Protocol
@@ -23,8 +22,7 @@ from hansa.errors import ConfigError
 def list_shares(component: object) -> list[str]:
     """Return the dotted names of a component's settings that are shares, including those of its nested components."""
     names = []
-    for field, value in _read_settings(component).items():
-        name = renames_of(type(component)).standard(field)
+    for name, value in _read_settings(component).items():
         if isinstance(value, PartyShare):
             names.append(name)
         names += [f"{name}.{inner}" for inner in list_shares(value)]

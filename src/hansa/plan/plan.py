@@ -9,19 +9,16 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, final
 
 from hansa.config import schema
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.bundles.format import Bundle
 from hansa.config.checkpoints import pin
 from hansa.config.maturity import describe_unpublished, list_constructions, select_published
-from hansa.config.respell import to_canonical, to_standard
 from hansa.config.settings import coerce_fields
-from hansa.config.spellings import Spelling
-from hansa.config.toml import read_toml_text, tables_of, to_toml
-from hansa.config.validation import choice
+from hansa.config.toml import PLAN_FORMAT, read_toml_text, tables_of, to_toml
 from hansa.core.capabilities import check_components, get_client_weights, get_learner_facts, list_requirements
 from hansa.core.held_out import HeldOut
 from hansa.core.initial_model import files_of
@@ -38,10 +35,11 @@ from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
 from hansa.core.stated_settings import RecordsSettings, get_stated_names
 from hansa.core.study import STUDY_KEYS, Study, parse_study
 from hansa.core.study.labels import separate_labels
+from hansa.core.table.codebook_keys import to_file_keys, to_recipe_keys
 from hansa.core.table.column_survey import PrivateSetup
 from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError
-from hansa.plan import checks, digests
+from hansa.plan import checks
 from hansa.plan.bundled_code import bind_learner, get_written_learner, names_user_code, resolve_code
 from hansa.plan.checkpoints import bind_digests, check_checkpoints
 from hansa.plan.data_spec import DataSpec
@@ -55,6 +53,7 @@ from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shar
 from hansa.plan.preparation import adapt_to_outcome, check_preparation, is_vertical
 from hansa.plan.pretrained import expand_pretrained
 from hansa.plan.private_setup import respell_entries
+from hansa.plan.resolved import digest_tables, mark_resolved
 from hansa.plan.scaling import adapt_to_scaling
 from hansa.plan.study_outline import outline_study
 from hansa.plan.targets import adapt_to_targets, check_targets
@@ -89,13 +88,8 @@ class Budget(ABC):
         """Return the part of the budget with which ``plan`` learns its codebook; None if it learns none."""
         return None
 
-    def list_former_stages(self, plan: Plan) -> Sequence[Any] | None:
-        """Return the stages that releases up to 0.4.0 gave ``plan`` for this budget; None if they are the same."""
-        return None
-
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Plan(RecordsSettings):
     """The configuration of a run, which all its parties agree on.
@@ -141,6 +135,7 @@ class Plan(RecordsSettings):
             value for each setting that its components were not given, and this field is then empty.
         require_same_classes: whether sites that seem to code the outcome differently stop the run, or only cause a warning.
             No node acts on it, so the digest omits it, and a file has it in its ``[deployment]`` table.
+        is_resolved: whether the plan has got the defaults that depend on its parts, and so gets no others. The plan sets this.
         adapted_parts: each part that a plan may adapt, such as an aggregation that gains noise, as it was passed
             and as it is now. The plan fills this in itself; see :meth:`get_original`.
         rehearses_sandbox: whether a simulation confines the bundle as a new node does, where bubblewrap works. The edition
@@ -188,6 +183,7 @@ class Plan(RecordsSettings):
     defaults: str = field(default="", kw_only=True)
     purpose: str = field(default="", kw_only=True)
     require_same_classes: bool = field(default=False, kw_only=True, compare=False, repr=False)
+    is_resolved: bool = field(default=False, kw_only=True, compare=False, repr=False)
     adapted_parts: Mapping[str, tuple[Any, Any]] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
     rehearses_sandbox: bool = field(default=False, kw_only=True, compare=False, repr=False)
     lean_scripts: bool = field(default=False, kw_only=True, compare=False, repr=False)
@@ -197,13 +193,13 @@ class Plan(RecordsSettings):
 
     def __post_init__(self) -> None:
         coerce_fields(self, "name", "seed", "data", "published_constructions_only", "defaults", "purpose")
-        if self.codebook:  # it is plain data, so it needs one spelling for equal plans to have equal digests
-            self._set(codebook=to_canonical({"codebook": self.codebook})["codebook"])
+        if isinstance(self.codebook, Mapping):
+            self._set(codebook=to_recipe_keys(self.codebook))
 
         self._set(**expand_pretrained(vars(self)))
         self._set(**adapt_data_to_embeddings(vars(self)))
         originals = {name: self.get_original(name) for name in PARTS}
-        if self.defaults and not self._check_types():
+        if self.defaults and not self.is_resolved and not self._check_types():
             given = PlanDraft.from_fields(vars(self) | originals)
             filled = apply_edition(self.defaults, given, get_stated_names(self) or ())
             self._set(**vars(filled), defaults="", adapted_parts={})
@@ -470,44 +466,17 @@ class Plan(RecordsSettings):
         plan, _ = load(path, tables or {})
         return plan
 
-    def to_toml(self, *, spelling: Spelling = "canonical") -> str:
-        """Return the plan as TOML text; loading it gives an equal plan, with the same digest.
+    def to_toml(self) -> str:
+        """Return the plan as TOML text; loading it gives an equal plan, with the same digest."""
+        return to_toml({"format": PLAN_FORMAT, **plain(self), **_list_deployment_tables(self)})
 
-        Args:
-            spelling: ``"canonical"`` for text that older releases read too, or ``"standard"`` for people to read.
-
-        Raises:
-            ConfigError: ``spelling`` is neither.
-        """
-        choice("spelling", spelling, ("canonical", "standard"))
-        tables = plain(self)
-        if self.require_same_classes:
-            tables["deployment"] = {"require_same_classes": True}
-        return to_toml(to_standard(tables) if spelling == "standard" else tables)
-
-    @property
+    @cached_property
     def digest(self) -> str:
-        """SHA-256 of the plan's canonical form, in hex: equal plans have equal digests."""
-        return digests.alias_digest(*map(digests.digest_table, self._list_digested_tables()))
-
-    @property
-    def digests(self) -> tuple[str, ...]:
-        """The digest, followed by any other that an earlier release gave this plan; each of them identifies it."""
-        tables = self._list_digested_tables()
-        tables += [former for table in tables for former in digests.list_former_device_tables(table)]
-        return tuple(map(digests.digest_table, tables))
-
-    def _list_digested_tables(self) -> list[Mapping[str, Any]]:
-        """Return the table that the digest covers, followed by the one with an earlier release's stages if that differs."""
-        table = plain(self)
+        """SHA-256 of the plan with every setting, in hex: equal plans have equal digests."""
+        tables = plain(self, defaults=True)
         if self.study:  # the order of its definitions matters, but the canonical JSON sorts the keys of a table
-            table["study"] = self.study.digest
-
-        former = digests.former_table(table)
-        former_stages = None if self.privacy is None else self.privacy.list_former_stages(self)
-        if former_stages is not None:
-            former = {**table, "aggregation": [schema.write(stage) for stage in former_stages]}
-        return [table] if former == table else [table, former]
+            tables["study"] = self.study.digest
+        return digest_tables(tables)
 
     @property
     def hides_rows(self) -> bool:
@@ -691,7 +660,7 @@ def parse(
 
 
 def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
-    """Return the plan as plain data in the canonical spelling: the TOML content that its digest covers.
+    """Return the plan as plain data: the content of its file.
 
     Args:
         plan: the plan.
@@ -702,7 +671,7 @@ def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
         table["purpose"] = plan.purpose
     table["seed"] = plan.seed
     if plan.published_constructions_only:
-        table["published_only"] = True
+        table["published_constructions_only"] = True
     if plan.code:
         table["code"] = plan.code
 
@@ -728,12 +697,22 @@ def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
     if plan.checkpoints:
         table["checkpoints"] = dict(plan.checkpoints)
     if plan.stated_codebook:
-        table["codebook"] = {column: dict(code) for column, code in plan.stated_codebook.items()}
+        table["codebook"] = to_file_keys(plan.stated_codebook)
     if plan.privacy is not None:
         table["privacy"] = schema.write(plan.privacy, defaults)
         table["privacy"].pop("name", None)  # the table's key already says what it is
 
     return table
+
+
+def format_resolved(plan: Plan) -> str:
+    """Return the text in which a run stores and sends its plan; see :mod:`hansa.plan.resolved`."""
+    tables = mark_resolved(plain(plan, defaults=True), plain(plan))
+    return to_toml(tables | _list_deployment_tables(plan))
+
+
+def _list_deployment_tables(plan: Plan) -> dict[str, Any]:
+    return {"deployment": {"require_same_classes": True}} if plan.require_same_classes else {}
 
 
 def _compose(parts: Sequence[Any]) -> Aggregation[Any, Any]:

@@ -35,7 +35,7 @@ def check_targets(plan: PlanParts) -> list[str]:
 
     options = get_stated_options(plan)
     for option in OUTCOME_OPTIONS:
-        is_implied = option == "task" and options.get(option) in ("auto", "classification", "classes")
+        is_implied = option == "task" and options.get(option) in ("auto", "classification")
         if option in options and not is_implied:
             errors.append(
                 f"[targets] each target is 1 or 0, so [preparation] {option} does not apply; remove it, and derive the"

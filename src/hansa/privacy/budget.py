@@ -12,7 +12,7 @@ removes an earlier allowance. The stages are looked up in the registry, by the n
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from typing import Any, Final, Literal, final
@@ -23,7 +23,7 @@ from hansa.config import registry, schema
 from hansa.config.settings import coerce_fields
 from hansa.config.stated import is_stated
 from hansa.core.learner import Learner, SupportsDP
-from hansa.core.pipeline import Adaptive, Pipeline, stages
+from hansa.core.pipeline import Pipeline, stages
 from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import Correlated, Event, Mechanism
@@ -37,7 +37,7 @@ from hansa.plan import Budget, Plan
 from hansa.plan.preparation import get_stated_options
 from hansa.plan.private_setup import explain_no_setup, lacks_entries
 from hansa.privacy.accountant import account
-from hansa.privacy.budget_clipping import add_clipping, add_fixed_clipping
+from hansa.privacy.budget_clipping import add_clipping
 from hansa.privacy.budget_shares import calibrate_share, check_share
 from hansa.privacy.calibration import noise_multiplier
 from hansa.privacy.dp_ftrl import BLT
@@ -161,16 +161,6 @@ class PrivacyBudget(RecordsSettings, Budget):
     def with_population(self, parties: int) -> PrivacyBudget:
         assert isinstance(self.population, PartyShare)
         return replace(self, population=self.population.of(parties))
-
-    def list_former_stages(self, plan: Plan) -> Sequence[Any] | None:
-        parts = stages(plan.aggregation)
-        others = [part for part in parts if not isinstance(part, Adaptive)]
-        if len(others) == len(parts) or not _list_noise_events(plan.aggregation):
-            return None
-
-        protocol = plan.protocol.within(None)
-        is_derived = add_clipping(others, protocol, _get_population(self, protocol.terms())) == parts
-        return add_fixed_clipping(others) if is_derived else None
 
     def kept_by(self, plan: Plan) -> Mapping[str, Any]:
         """Return the fields of ``plan`` that must change for it to keep this budget, with their new values.

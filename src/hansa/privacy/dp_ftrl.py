@@ -29,7 +29,6 @@ from typing import Final, final
 
 import numpy as np
 
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.privacy.events import Correlation, Floats
 from hansa.errors import ConfigError
 
@@ -151,7 +150,6 @@ class Banded(Toeplitz):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class BLT(Toeplitz):
     """A buffered linear Toeplitz (BLT) matrix: four geometric series that approximate the prefix-sum matrix's square root.

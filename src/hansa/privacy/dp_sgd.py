@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, final
 import numpy as np
 import numpy.typing as npt
 
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Feature
 from hansa.core.examples import Examples
@@ -69,7 +68,6 @@ class ExampleBudget:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class DPSGDConfig:
     """Settings of DP-SGD, which clips per-example gradients and adds Gaussian noise at each local step.

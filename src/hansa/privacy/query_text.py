@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from hansa.config.respell import to_standard
 from hansa.config.sequences import format_sequence
 from hansa.config.toml import inline, tables_of, to_toml
 from hansa.errors import ConfigError
@@ -16,8 +15,8 @@ _QUERIES_WITH_TIMES: Final = ("survival", "cox")
 
 
 def format_query(query: Mapping[str, Any]) -> str:
-    """Return an analytics query as ``name: key = value, ...``, in the standard spelling."""
-    query = _abbreviate_times(_drop_unset(to_standard({"query": query})["query"]))
+    """Return an analytics query as ``name: key = value, ...``."""
+    query = _abbreviate_times(_drop_unset(query))
     settings = ", ".join(f"{key} = {inline(value)}" for key, value in query.items() if key != "name")
     return f"{query.get('name', '')}: {settings}".removesuffix(": ")
 

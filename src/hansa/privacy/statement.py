@@ -18,7 +18,6 @@ from typing import Any, Final
 import msgspec
 
 from hansa.config import catalog, registry, schema
-from hansa.config.spellings import renames_of
 from hansa.core.assessment import asks_for_totals
 from hansa.core.capabilities import get_learner_facts, get_stage_facts
 from hansa.core.extra_tensors import Payload
@@ -377,7 +376,7 @@ def _summarize_learner(plan: Plan) -> str:
         return _summarize(plan.learner, "learners")
 
     _, _, class_name = registry.BUILT_IN["learners"][name].partition(":")
-    _, summary = catalog.describe("learners")[registry.standard_name("learners", name)]
+    _, summary = catalog.describe("learners")[name]
     return f"{class_name}: {summary}"
 
 
@@ -389,7 +388,7 @@ def _summarize(part: Any, group: str) -> str:
     'Softmax: Multinomial logistic regression'
     """
     name = type(part).__name__
-    registered = registry.standard_name(group, schema.type_name(type(part)) or "")
+    registered = schema.type_name(type(part)) or ""
 
     _, summary = catalog.describe(group).get(registered, ("", ""))
     summary = summary or _summarize_docstring(type(part))
@@ -531,13 +530,12 @@ def _format_settings(stage: Any) -> dict[str, Any]:
     """Return a stage's settings for its ``effect`` template, with tables, nested stages and None as text."""
     # A template may also name a class variable, which `dataclasses.fields` would omit.
     declared = stage.__dataclass_fields__ if is_dataclass(stage) else {}
-    names = [*declared, *renames_of(type(stage)).settings]
-    return {name: _format_value(getattr(stage, name)) for name in names}
+    return {name: _format_value(getattr(stage, name)) for name in declared}
 
 
 def _format_value(value: Any) -> Any:
     if isinstance(value, Stage):
-        table = schema.write(value, spelling="standard")
+        table = schema.write(value)
         del table["name"]
         return f"{schema.display_name(type(value))} ({_format_value(table)})"
 

@@ -14,9 +14,7 @@ from hansa.aggregation import clip, secure_sum
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.artifacts import model_file
 from hansa.artifacts.plan_text import override_code
-from hansa.config.aliases import accepts_spellings_of
 from hansa.config.settings import shown
-from hansa.config.spellings import get_former_class_name
 from hansa.config.toml import inline
 from hansa.core.escaping import printable
 from hansa.core.protocol import Aggregation, Protocol
@@ -290,7 +288,6 @@ class Federation:
         selection_plan = None if selection_source is None else selection_source.plan
         return run_folds(source.plan, folds, selection_plan, run, lambda: list_clients(placed.deployment, self.nodes()))
 
-    @accepts_spellings_of("protocols.analysis")
     @share_connection()
     def ask(
         self,
@@ -329,7 +326,7 @@ class Federation:
         plan = Plan(
             protocol,
             aggregation=aggregation or (clip(1.0) | secure_sum()),
-            name=get_former_class_name(type(query)).lower(),  # the name enters the digest, so it ignores renames
+            name=type(query).__name__.lower(),
             cohort=cohort or {},
             variables=variables or {},
             purpose=purpose,

@@ -205,7 +205,7 @@ def write_export(plan: Plan, label: str, scratch: Path, notify: Callable[[str], 
     model_file.save(graphs_path, export.graphs.to_tensors(), {}, with_digest=False)
 
     stand_in = Exported(
-        original=schema.write(plan.learner),
+        original=schema.write(plan.learner, defaults=True),
         frozen_parameters=len(full_model.layout.names) - len(export.params.layout.names),
         tied_weights=tied_weights,
         **_read_settings(plan.learner, export),

@@ -17,7 +17,6 @@ from hansa.config.checkpoints import locate, pin
 from hansa.config.checkpoints.names import split_digest
 from hansa.config.extras import plan_needs, require
 from hansa.config.plan_files import replace_files_by_digest
-from hansa.config.respell import to_canonical
 from hansa.config.settings import shown
 from hansa.config.stated import is_stated
 from hansa.config.toml import tables_of
@@ -296,7 +295,7 @@ def _replace_later_edition(table: dict[str, Any], plan: Plan | None) -> dict[str
 
     # A resolved table omits a value that equals its class's default, so an earlier hub need not know that setting. A
     # stated deadline or quorum must remain, however, because the hub adapts an unstated one.
-    stated = to_canonical(table)["protocol"]
+    stated = table["protocol"]
     if isinstance(stated, Mapping):
         adaptable = {key: value for key, value in stated.items() if key == "quorum" or find_deadline({key: value})}
         portable["protocol"] = {**adaptable, **resolved["protocol"]}
@@ -432,16 +431,15 @@ def _format_for_hub(source: PlanSource, inputs: Mapping[str, str] | None) -> str
 
     If nothing has to change, this is the submitter's text, with its comments.
     """
-    # A hub of an older release reads only the canonical spelling.
-    canonical = dict(to_canonical(source.table))
+    table = dict(source.table)
     if inputs is not None:
-        canonical["inputs"] = inputs
+        table["inputs"] = inputs
     if source.plan and source.plan.code:
-        canonical["code"] = source.plan.code
-    if "programs" in canonical.get("simulation", {}):  # command lines and their environment stay on this machine
-        canonical["simulation"] = {key: value for key, value in canonical["simulation"].items() if key != "programs"}
+        table["code"] = source.plan.code
+    if "programs" in table.get("simulation", {}):  # command lines and their environment stay on this machine
+        table["simulation"] = {key: value for key, value in table["simulation"].items() if key != "programs"}
 
-    return source.text if canonical == source.table else plans.to_toml(canonical)
+    return source.text if table == source.table else plans.to_toml(table)
 
 
 def _write_bundle(plan: Plan, scratch: Path, notify: Notify) -> Path:

@@ -19,7 +19,6 @@ from hansa.artifacts.assessment_text import describe_rows, format_interval
 from hansa.artifacts.metric_text import get_label
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
-from hansa.config.respell import to_standard
 from hansa.core.assessment import DIFFERENCE_METRICS, Assessment
 from hansa.core.escaping import printable
 from hansa.core.patterns.progress import drop_hidden_spread
@@ -62,7 +61,6 @@ class Comparison:
         rows: one per run, in the given order.
         target: the target metric and value.
         settings: each setting that differs, with its value in each run; None where a run does not have it.
-        display_settings: the same in the standard spelling; ``settings`` has the canonical one.
         privacy: sentences on the DP guarantee of each run, and of all runs together.
         declared: what the runs' own metrics declare.
         summary: the experiments, with their means as data frames, Markdown, LaTeX and figures.
@@ -74,7 +72,6 @@ class Comparison:
     rows: tuple[Row, ...]
     target: tuple[str, float] | None
     settings: Mapping[str, tuple[Any, ...]]
-    display_settings: Mapping[str, tuple[Any, ...]] = field(default_factory=dict, kw_only=True, compare=False)
     privacy: tuple[str, ...] = field(default=(), kw_only=True, compare=False)
     declared: Declarations = field(default_factory=dict, kw_only=True, compare=False)
     summary: ExperimentSummary = field(kw_only=True, compare=False)
@@ -224,7 +221,7 @@ class Comparison:
             return [[], ["the runs have identical settings"]]
 
         lines = [[], [SETTINGS_HEADING]]
-        for key, values in (self.display_settings or self.settings).items():
+        for key, values in self.settings.items():
             cells = ["-" if value is None else str(value) for value in values]
             lines.append([f"  {key}", *cells])
         return lines
@@ -341,9 +338,6 @@ def compare_runs(
     if target is not None:
         check_target(runs, *target)
 
-    canonical = list_differences(runs, respell=dict)  # `dict` keeps the spelling
-    standard = list_differences(runs, respell=to_standard)
-
     rows = tuple(summarize_run(run, target) for run in runs)
     if names:
         rows = tuple(replace(row, name=name) for row, name in zip(rows, names, strict=True))
@@ -360,8 +354,7 @@ def compare_runs(
     return Comparison(
         rows,
         target,
-        canonical,
-        display_settings=fill_in_defaults(standard, runs),
+        fill_in_defaults(list_differences(runs), runs),
         privacy=describe_privacy(runs, _headings(rows)),
         declared={name: traits for run in runs for name, traits in run.declared_metrics.items()},
         summary=ExperimentSummary(experiments=groups.experiments, notes=notes),

@@ -19,12 +19,12 @@ from hansa.artifacts.metric_text import format_metric, get_full_scale
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
-from hansa.config.respell import to_standard
-from hansa.config.toml import respell_text, tables_of
+from hansa.config.toml import tables_of
 from hansa.core.metric_names import get_split, parse_metric_name, strip_split
 from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
+from hansa.plan.resolved import omit_defaults, shorten
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import (
     EMPTY,
@@ -396,11 +396,11 @@ def _defaults(run: SavedRun) -> list[tuple[str, Any]]:
         return []
 
     try:
-        explicit = flatten(to_standard(tables_of(run.plan)))
+        explicit = flatten(omit_defaults(tables_of(run.plan)))
     except ConfigError:
         explicit = {}
 
-    effective = flatten(to_standard(facts.drop_unused_data(run, statement.settings)))
+    effective = flatten(facts.drop_unused_data(run, statement.settings))
     return [(name, "none" if value is None else value) for name, value in effective.items() if name not in explicit]
 
 
@@ -414,7 +414,7 @@ def _render_party_metrics(run: SavedRun) -> Markup:
 
 def _render_plan(run: SavedRun) -> Markup:
     digest = run.status.get("digest")
-    plan = preformatted(respell_text(run.plan, "standard"))
+    plan = preformatted(shorten(run.plan))
 
     has_data_table = "data" in facts.get_table(run.table("statement"), "settings")
     if has_data_table and not facts.reads_plan_data(run):

@@ -13,8 +13,7 @@ from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple
 
 from hansa.artifacts.saved_run import SavedRun
-from hansa.config import catalog, registry
-from hansa.config.respell import to_standard
+from hansa.config import catalog
 from hansa.config.toml import tables_of
 from hansa.errors import ConfigError
 from hansa.privacy.data_versions import list_data_versions
@@ -93,14 +92,14 @@ def drop_unused_data(run: SavedRun, settings: Mapping[str, Any]) -> Mapping[str,
 
 
 def look_up(group: str, name: object) -> Component:
-    """Look up a component of a registry group in the catalog, by either spelling of its name.
+    """Look up a component of a registry group in the catalog.
 
-    >>> look_up("protocols", "align")[:2]
+    >>> look_up("protocols", "psi")[:2]
     ('psi', 'Vertical alignment and feature selection')
     """
-    standard = registry.standard_name(group, name) if isinstance(name, str) else ""
-    family, summary = _describe_group(group).get(standard, ("", ""))
-    return Component(standard, family, summary)
+    known_name = name if isinstance(name, str) else ""
+    family, summary = _describe_group(group).get(known_name, ("", ""))
+    return Component(known_name, family, summary)
 
 
 def get_kind(run: SavedRun) -> Kind:
@@ -119,7 +118,7 @@ def get_kind(run: SavedRun) -> Kind:
 
 
 def get_query(run: SavedRun) -> tuple[str, Mapping[str, Any]]:
-    """Return the standard name and the settings of an analysis's query."""
+    """Return the name and the settings of an analysis's query."""
     protocol = get_table(read_settings(run), "protocol")
     query = get_table(protocol, "query")
     settings = {key: value for key, value in query.items() if key != "name"}
@@ -128,7 +127,7 @@ def get_query(run: SavedRun) -> tuple[str, Mapping[str, Any]]:
 
 def get_min_rows(run: SavedRun) -> int:
     """Return the minimum cell size of an analysis; 0 if it is unknown."""
-    protocol = get_table(to_standard(read_settings(run)), "protocol")
+    protocol = get_table(read_settings(run), "protocol")
     min_rows = protocol.get("min_rows")
     return min_rows if isinstance(min_rows, int) else 0
 

@@ -6,7 +6,6 @@ import warnings
 from collections.abc import Iterable
 
 from hansa.config import schema
-from hansa.config.spellings import renames_of
 
 
 def select_kept_settings(part: str, old_kind: type, new_kind: type, settings: Iterable[str]) -> list[str]:
@@ -18,23 +17,22 @@ def select_kept_settings(part: str, old_kind: type, new_kind: type, settings: It
     Args:
         part: ``"protocol"`` or ``"learner"``.
         old_kind, new_kind: the components' classes.
-        settings: those that the plan sets, in any spelling.
+        settings: those that the plan sets.
     """
     if new_kind is old_kind:
         return list(settings)
 
-    renames = renames_of(old_kind)
     shared_fields = {field.name for field in schema.list_setting_fields(new_kind)}
     if part == "protocol":
         shared_fields -= _list_hyperparameters(old_kind) & _list_hyperparameters(new_kind)
 
     kept_settings = []
     for setting in settings:
-        if renames.former(setting) in shared_fields:
+        if setting in shared_fields:
             kept_settings.append(setting)
         else:
             warnings.warn(
-                f"{part}.{renames.standard(setting)} belongs to the plan's '{schema.display_name(old_kind)}', so"
+                f"{part}.{setting} belongs to the plan's '{schema.display_name(old_kind)}', so"
                 f" '{schema.display_name(new_kind)}' runs without it",
                 stacklevel=2,
             )

@@ -150,7 +150,7 @@ def _make_label(value: Any) -> Label:
 
 def _write_with_name(value: Any) -> Any:
     """Return a value as plain data, with the name of its class if it is a component that is not registered."""
-    plain = schema.write(value, spelling="standard")
+    plain = schema.write(value)
     if isinstance(plain, dict) and not isinstance(value, Mapping):
         return {"name": type(value).__name__} | plain
     return plain

@@ -35,7 +35,6 @@ from hansa import plan as plans
 from hansa.artifacts.ancestors import trace_run, trace_trials
 from hansa.artifacts.strict_json import dumps
 from hansa.config import schema
-from hansa.config.respell import to_standard
 from hansa.config.toml import read_toml_text, tables_of
 from hansa.core.file_format import FileFormat
 from hansa.core.introspection import get_field_values
@@ -150,7 +149,7 @@ def _samples_privacy_setting(search: Search) -> bool:
 
 def _write_best_plan(best: Trial, runner: TrialRunner, *, is_private: bool) -> str:
     """Write the plan with the best trial's settings into the search folder, and return its text."""
-    tables = to_standard(with_settings(runner.data, best.settings, runner.file.parent))
+    tables = with_settings(runner.data, best.settings, runner.file.parent)
 
     # A later run adds the trials' epsilon to its own only if it names the data as they did, so a private plan keeps its paths.
     if not is_private:

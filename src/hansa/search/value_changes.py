@@ -12,13 +12,11 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from typing import Any, Final, NoReturn, final
 
 from hansa.config import registry, schema
-from hansa.config.respell import split_index
 from hansa.config.settings import shown
-from hansa.config.spellings import given_twice, renames_of
-from hansa.config.toml import select_item
+from hansa.config.toml import select_item, split_index
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import compose
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, nearest
 from hansa.plan import DataSpec, Plan
 from hansa.search.component_switch import select_kept_settings
 from hansa.search.grid_design import SWITCHABLE
@@ -178,8 +176,6 @@ def _change_fields(kind: type, current: Any, node: _Node) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for key, child in node.children.items():
         name = _find_field(kind, key, child.path)
-        if name in values:
-            raise ConfigError(f"[{node.path}] {given_twice(renames_of(kind).standard(name), name)}")
         values[name] = _change(getattr(current, name, None), _get_hint(kind, name), child)
     return values
 
@@ -217,17 +213,11 @@ def _read_stage(stage: Any, path: str) -> Any:
 
 
 def _find_field(kind: type, key: str | int, path: str) -> str:
-    """Return the name of the field that a key stands for, in either spelling."""
-    renames = renames_of(kind)
+    """Return a key if it names a field of ``kind``, and otherwise raise ``ConfigError``."""
     names = [entry.name for entry in fields(kind) if entry.init]
-    name = renames.former(str(key))
-    if name in names:
-        return name
     if key in names:
         return str(key)
-    raise ConfigError(
-        f"[{path}] '{schema.display_name(kind)}' has no setting '{key}'; {renames.suggest(str(key), names)}"
-    )
+    raise ConfigError(f"[{path}] '{schema.display_name(kind)}' has no setting '{key}'; {nearest(str(key), names)}")
 
 
 def _get_hint(kind: type, name: str) -> Any:

@@ -17,6 +17,7 @@ from hansa.config.toml import tables_of
 from hansa.errors import ConfigError
 from hansa.plan.data_spec import parse_role_sources
 from hansa.plan.prediction import derive_prediction_plan
+from hansa.plan.resolved import omit_defaults
 from hansa.plan.role_options import ROLE_OPTIONS
 from hansa.simulation.inputs import read_earlier_run
 from hansa.simulation.plan_data import load_role_data
@@ -35,7 +36,7 @@ def simulate_prediction(training: SavedRun, table: str, overrides: Sequence[str]
     Raises:
         ConfigError: the training's plan names no sources, or one of them cannot be read.
     """
-    training_plan = tables_of(training.plan)
+    training_plan = omit_defaults(tables_of(training.plan))
     name = training.folder.resolve().name
     data = training_plan.get("data", {})
     if not data.get("roles"):

@@ -12,7 +12,6 @@ from hansa.artifacts.assessments import read_assessments
 from hansa.artifacts.classification import measure_central, read_results, select_results
 from hansa.artifacts.model_artifact import is_self_contained
 from hansa.artifacts.records import MAX_MEMBERS
-from hansa.config.toml import tables_of
 from hansa.core.learner import get_full_model
 from hansa.core.metric_names import has_split
 from hansa.core.params import Params
@@ -21,6 +20,7 @@ from hansa.core.site import uses_site
 from hansa.data import FederatedData
 from hansa.data.signature.signature import Signature, describe
 from hansa.monitoring.run_folder import RunFolder
+from hansa.plan import plain
 from hansa.simulation.run import Run
 
 
@@ -48,7 +48,7 @@ def write_models(folder: RunFolder, run: Run, data: FederatedData) -> None:
     without_learner = model_file.serialize_signature(signature)
     if run.unfinished is not None:
         without_learner |= run.unfinished.metadata
-    with_learner = without_learner | model_file.serialize_learner(tables_of(plan.to_toml()))
+    with_learner = without_learner | model_file.serialize_learner(plain(plan, defaults=True))
 
     def write(params: Params, is_best: bool) -> None:
         metadata = with_learner if is_self_contained(plan, params) else without_learner

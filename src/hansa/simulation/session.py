@@ -77,6 +77,7 @@ from hansa.learners.training.error_hints import remedy
 from hansa.monitoring.run_folder import RunFolder
 from hansa.plan import Plan
 from hansa.plan.deadlines import find_deadline
+from hansa.plan.plan import format_resolved
 from hansa.plan.private_setup import list_setup_entries
 from hansa.privacy.lineage import Ancestor
 from hansa.reporting.privacy_cost import PrivacyCost
@@ -402,8 +403,8 @@ class Session:
         records_examples = self.folder is not None and not self.plan.dp_unit
         info = RunInfo(
             name=self.plan.name,
-            plan=self.plan.to_toml(),
-            digest=str(self.plan.digest),
+            plan=format_resolved(self.plan),
+            digest=self.plan.digest,
             learned_codebook=list_setup_entries(self.plan),
             rounds=None if self.plan.protocol.driver else self.plan.protocol.terms().last,  # a driver has only a limit
             parties=n_parties,

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.programs import read_program
 from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
@@ -17,7 +16,6 @@ from hansa.plan.attack import Attack
 from hansa.simulation.engine.network import Devices, FaultPlan
 
 
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Simulation:
     """The settings of a simulation.

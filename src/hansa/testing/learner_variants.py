@@ -6,7 +6,6 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from hansa.config.spellings import renames_of
 from hansa.core.capabilities import get_capabilities
 from hansa.core.learner import Learner
 from hansa.errors import ConfigError
@@ -45,11 +44,10 @@ def list_variants(learner: Learner) -> list[Variant]:
 
     only_sgd = any(field.type in (SGD, "SGD") for field in dataclasses.fields(learner))
     own_settings = {field.name for field in dataclasses.fields(learner)}
-    renames = renames_of(type(learner))
 
     variants = []
     for name in get_capabilities(learner).settings:
-        if renames.former(name) not in own_settings:  # a wrapper declares the settings of the learner that it wraps
+        if name not in own_settings:  # a wrapper declares the settings of the learner that it wraps
             continue
 
         for setting, value in _propose_values(name, getattr(learner, name), only_sgd=only_sgd):

@@ -192,7 +192,7 @@ def test_invalid_noise_multiplier_is_rejected(stage: Any, multiplier: float) -> 
         ),
         (lambda: hs.clip(1.0) | hs.skellam(1.0) | hs.secure_sum(bits=24), "need bits = 32"),
         (
-            lambda: hs.clip(1.0) | hs.skellam(1.0) | hs.secure_sum(weights="examples", most_examples=9),
+            lambda: hs.clip(1.0) | hs.skellam(1.0) | hs.secure_sum(weights="examples", max_weight=9),
             "weights = 'uniform'",
         ),
     ],
@@ -203,6 +203,6 @@ def test_pipeline_without_dp_guarantee_is_rejected(stages: Any, error_text: str)
 
 
 def test_dp_requires_expected_cohort_size() -> None:
-    protocol = hs.FedBuff(rounds=1, concurrency=2, buffer=2)
+    protocol = hs.FedBuff(rounds=1, concurrency=2, buffer_size=2)
     with pytest.raises((ConfigError, PlanError), match="FedBuff buffers updates from several rounds"):
         hs.Plan(protocol, LeastSquares(), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0))

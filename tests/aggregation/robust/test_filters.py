@@ -57,7 +57,7 @@ def test_quarantine_separates_attacker_from_non_iid_clients() -> None:
     rule = hs.quarantine() | hs.trimmed_mean(5)
     for division in (hs.data.Dirichlet(0.1), hs.data.Shards(per_party=1)):
         assert not excluded_clients(train(rule, division))
-    run = train(rule, hs.data.Dirichlet(1.0), (MPAF(last=6),), rounds=24)
+    run = train(rule, hs.data.Dirichlet(1.0), (MPAF(end_round=6),), rounds=24)
     quarantined = [{name for name, verdict in record.verdicts.items() if verdict.reason} for record in run.history[1:]]
     assert (
         not any(quarantined[:4])
@@ -159,7 +159,7 @@ class AllowFirstTwo(Filter[Any]):
 
 def test_filtering_is_skipped_if_too_few_updates_remain() -> None:
     rows = {k: [update([10.0**k] * 4)] for k in range(5)}
-    result = collect(rows, hs.screen(longest=2.0) | hs.trimmed_mean(1), clients=5)
+    result = collect(rows, hs.screen(max_norm_ratio=2.0) | hs.trimmed_mean(1), clients=5)
     assert result.value.delta.tolist() == [10.0] * 4 and result.verdicts["client-4"].score > 10
     unfiltered = collect(rows, AllowFirstTwo() | hs.krum(1), clients=5)
     assert not any(verdict.reason for verdict in unfiltered.verdicts.values())
@@ -186,9 +186,9 @@ def test_filter_conformance_and_state() -> None:
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
-        (lambda: hs.screen(longest=1.0), "max_norm_ratio must be above 1"),
+        (lambda: hs.screen(max_norm_ratio=1.0), "max_norm_ratio must be above 1"),
         (lambda: hs.quarantine(strikes=11.0), "strikes must be above 1 and below 10"),
-        (lambda: hs.quarantine(far=0.5), "outlier_threshold must be above 1"),
+        (lambda: hs.quarantine(outlier_threshold=0.5), "outlier_threshold must be above 1"),
         (lambda: plan(hs.nnm(1) | hs.screen() | hs.median()), "before the mixing stages"),
         (lambda: plan(hs.random_k(0.5) | hs.screen() | hs.median()), "Screen .* projection"),
     ],

@@ -35,7 +35,7 @@ class ExcludeInSecondRound(Filter):
         (hs.FedAvg(rounds=2, cohort=5), ("accuracy",), "hansa.progress/3"),
         (hs.FedAvg(rounds=2, cohort=5), ("pooled_roc_auc",), "hansa.assessed-progress/2"),
         (hs.FedBuff(rounds=2, concurrency=5, buffer_size=5), ("accuracy",), "hansa.progress/3"),
-        (FedMD(rounds=2, generated=20), ("accuracy",), "hansa.progress/3"),
+        (FedMD(rounds=2, synthetic_examples=20), ("accuracy",), "hansa.progress/3"),
     ],
     ids=["fedavg", "fedavg with pooled counts", "fedbuff", "fedmd"],
 )

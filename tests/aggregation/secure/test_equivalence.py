@@ -56,7 +56,7 @@ def read_bound(run, mean_examples):
 
 
 def list_registered(group):
-    return sorted({registry.standard_name(group, name) for name in registry.BUILT_IN[group]})
+    return sorted(set(registry.BUILT_IN[group]))
 
 
 def build_protocol(name):
@@ -259,9 +259,9 @@ def test_explain_and_summary_state_weights(secure, settings, phrase):
 @pytest.mark.slow
 @pytest.mark.parametrize("secure", SUMS)
 def test_exact_sums_ignore_example_weights(secure):
-    data, protocol = make_data(), hs.FederatedGBDT(rounds=1, shown=True)
+    data, protocol = make_data(), hs.FederatedGBDT(rounds=1, reveal_histograms=True)
     ends = hs.mean(), hs.clip(1.0) | getattr(hs, secure)(weights="examples", most_examples=1e6)
-    plain, run = (simulate(protocol, hs.learners.BoostedTrees(depth=1), end, data) for end in ends)
+    plain, run = (simulate(protocol, hs.learners.BoostedTrees(max_depth=1), end, data) for end in ends)
     assert run.metrics["test_loss"] == pytest.approx(plain.metrics["test_loss"]) and "weights" not in run.summary()
 
 
@@ -295,7 +295,7 @@ def test_hierarchical_bound_covers_largest_region_and_edge_rounds(monkeypatch, b
 
 
 @pytest.mark.parametrize(
-    "end", [hs.verifiable_sum(), hs.secure_groups(hs.trimmed_mean(1), groups=3, least=3)], ids=repr
+    "end", [hs.verifiable_sum(), hs.secure_groups(hs.trimmed_mean(1), groups=3, min_group_size=3)], ids=repr
 )
 @pytest.mark.slow
 def test_clipped_bfloat16_updates_pass_the_norm_check(end):

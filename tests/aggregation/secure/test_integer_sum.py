@@ -25,7 +25,9 @@ def make_data(parties=4):
 
 def make_plan(aggregation=SECURE, loss="squared_error", **settings):
     protocol = hs.FederatedGBDT(rounds=1, evaluation=hs.Evaluation(every=0, parties=0), **settings)
-    return hs.Plan(protocol, hs.learners.BoostedTrees(depth=1, bins=4, min_samples_leaf=5, loss=loss), aggregation)
+    return hs.Plan(
+        protocol, hs.learners.BoostedTrees(max_depth=1, max_bins=4, min_samples_leaf=5, loss=loss), aggregation
+    )
 
 
 def train(plan, data, **settings):
@@ -39,7 +41,7 @@ def use_limbs(monkeypatch):
 
 @pytest.mark.parametrize(
     "stage",
-    [hs.secure_sum(), hs.secure_sum(bits=24, weights="examples", most_examples=9.0)],
+    [hs.secure_sum(), hs.secure_sum(bits=24, weights="examples", max_weight=9.0)],
     ids=["default", "weighted"],
 )
 def test_trees_equal_those_from_limbs(stage, monkeypatch):

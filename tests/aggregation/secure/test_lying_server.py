@@ -65,7 +65,7 @@ def test_secure_sum(cohort, fraction):
 @pytest.mark.parametrize(("cohort", "least", "fraction", "accomplices"), [(9, 3, 0.2, 1), (12, 3, 0.5, 2)])
 def test_secure_groups(cohort, least, fraction, accomplices):
     n_groups = 3
-    stage = hs.secure_groups(hs.trimmed_mean(1), n_groups, least=least, corrupt=fraction)
+    stage = hs.secure_groups(hs.trimmed_mean(1), n_groups, min_group_size=least, max_colluding_fraction=fraction)
     round = Round(stage, cohort)
     groups = [sorted(group, key=round.names.index) for group in split_names(tuple(round.names), n_groups)]
     round.corrupt = {name for group in groups for name in group[:accomplices]}

@@ -50,7 +50,7 @@ def test_edges_ignore_a_repeated_invitation():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "parts",
-    [(Analysis(query=Quantiles(columns=("x",))),), (hs.FederatedGBDT(rounds=1), hs.learners.BoostedTrees(depth=1))],
+    [(Analysis(query=Quantiles(columns=("x",))),), (hs.FederatedGBDT(rounds=1), hs.learners.BoostedTrees(max_depth=1))],
     ids=["analysis", "boosting"],
 )
 def test_exact_sums_complete(parts):
@@ -58,7 +58,9 @@ def test_exact_sums_complete(parts):
     assert hs.simulate(plan, ROWS, faults=DUPLICATES).status == "completed"
 
 
-@pytest.mark.parametrize("protocol", [hs.FedAvg(rounds=2, cohort=6), hs.FedBuff(rounds=2, concurrency=6, buffer=6)])
+@pytest.mark.parametrize(
+    "protocol", [hs.FedAvg(rounds=2, cohort=6), hs.FedBuff(rounds=2, concurrency=6, buffer_size=6)]
+)
 def test_local_noise_is_sent_once_per_round(protocol):
     plan = hs.Plan(protocol, LeastSquares(), hs.clip(1.0) | hs.duchi(1.0) | hs.mean())
     faults = FaultPlan(duplicate=1.0, only=("TrainTask",))

@@ -37,7 +37,7 @@ from tests.aggregation.secure_sums import PLAIN, map_fields, tamper
 
 DATA = regression((8, 9, 7, 10, 6, 5, 8, 9, 7, 6, 5, 9), features=5)
 GROUPS = split_names(tuple(DATA.names), 4)
-ROBUST = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(1), groups=4, least=3)
+ROBUST = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(1), groups=4, min_group_size=3)
 
 
 def plan(aggregation: Any = ROBUST, learner: Any = None, rounds: int = 1, **settings: Any) -> hs.Plan:
@@ -157,7 +157,7 @@ def test_honest_groups_at_the_clip_norm_are_kept(dtype: str, bound: float) -> No
         def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
             return Update(Tensor(np.arange(5, dtype=dtype)), 1.0, {"loss": 1.0})
 
-    pipeline = hs.clip(bound) | hs.secure_groups(hs.trimmed_mean(1), groups=4, least=3)
+    pipeline = hs.clip(bound) | hs.secure_groups(hs.trimmed_mean(1), groups=4, min_group_size=3)
     assert hs.simulate(plan(pipeline, Aligned()), DATA).raise_if_failed().metrics["contributors"] == 12
 
 
@@ -172,7 +172,7 @@ def test_too_few_groups_abort_round() -> None:
 
 @pytest.mark.parametrize(("groups", "status"), [(3, "failed"), (4, "completed")])
 def test_one_byzantine_client_aborts_round_without_spare_group(groups: int, status: str) -> None:
-    rule = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(1), groups=groups, least=3)
+    rule = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(1), groups=groups, min_group_size=3)
     kind, change = CLIENT_ATTACKS["exceeded the plan's clip norm"]
     protocol = tampered(plan(rule).protocol, tamper(kind, change, sender="client-1"))
     assert hs.simulate(hs.Plan(protocol, LeastSquares(), rule), DATA).status == status
@@ -189,7 +189,7 @@ def test_clients_reject_server_chosen_group(monkeypatch: pytest.MonkeyPatch) -> 
 def test_clients_reject_sum_below_minimum_size() -> None:
     """Four of five clients meet the unmasking threshold, but the plan requires groups of five."""
     data = regression((8, 9, 7, 10, 6) * 3, features=5)
-    rule = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(1), groups=3, least=5)
+    rule = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(1), groups=3, min_group_size=5)
     protocol = tampered(
         secure_sums.plan(rule, rounds=1, cohort=15).protocol,
         tamper(Survivors, lambda m: map_fields(m, names=lambda x: x[:4])),
@@ -233,7 +233,7 @@ def test_privacy_statement_describes_leakage_and_tolerance() -> None:
 @pytest.mark.slow
 def test_no_schedule_deadlocks_and_runs_over_network() -> None:
     laws.never_deadlocks(plan(), DATA, examples=20, within=25.0)
-    three = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(1), groups=3, least=3)
+    three = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(1), groups=3, min_group_size=3)
     data = SmallData([(x.astype(np.float32), y.astype(np.float32)) for x, y in DATA.arrays[:9]])
     learner = hs.learners.Linear(optimizer=hs.SGD(0.1))
     laws.runs_over_a_network(secure_sums.plan(three, learner, rounds=1, cohort=9, deadline=60.0), data)

@@ -109,9 +109,9 @@ def test_fewer_bits_increase_quantization_error(bits: int, atol: float) -> None:
 
 @pytest.mark.slow
 def test_example_weights_are_capped() -> None:
-    weighted = hs.clip(1.0) | hs.secure_sum(weights="examples", most_examples=100)
+    weighted = hs.clip(1.0) | hs.secure_sum(weights="examples", max_weight=100)
     laws.equals_oracle(plan(weighted), DATA, train_model(hs.clip(1.0) | hs.mean()), atol=1e-6)
-    limited = hs.clip(1.0) | hs.secure_sum(weights="examples", most_examples=5)
+    limited = hs.clip(1.0) | hs.secure_sum(weights="examples", max_weight=5)
     laws.equals_oracle(plan(limited), DATA, train_model(PLAIN), atol=1e-6)
 
 

@@ -83,7 +83,7 @@ def test_linf_bound_clamps_each_coordinate() -> None:
     start = laws.outcome(plain, "server") - np.mean(updates, axis=0)
     expected = start + np.mean(np.clip(updates, -0.3, 0.3), axis=0)
     assert not np.allclose(expected, laws.outcome(plain, "server"), atol=1e-3)
-    laws.equals_oracle(plan(hs.clip(1.0) | hs.verifiable_sum(largest=0.3)), DATA, expected, atol=1e-8)
+    laws.equals_oracle(plan(hs.clip(1.0) | hs.verifiable_sum(linf_bound=0.3)), DATA, expected, atol=1e-8)
 
 
 def test_views_hold_only_what_is_declared() -> None:
@@ -136,7 +136,7 @@ def test_dropout_aborts_round_and_is_identified(kind: type[Message]) -> None:
 def test_runs_over_network() -> None:
     data = SmallData([(x.astype(np.float32), y.astype(np.float32)) for x, y in DATA.arrays])
     learner = hs.learners.Linear(optimizer=hs.SGD(0.1))
-    limited = hs.clip(1.0) | hs.verifiable_sum(largest=0.3)
+    limited = hs.clip(1.0) | hs.verifiable_sum(linf_bound=0.3)
     laws.runs_over_a_network(secure_sums.plan(limited, learner, rounds=1, cohort=3, deadline=60.0), data)
 
 
@@ -312,9 +312,9 @@ INCOMPATIBLE_PLANS: dict[str, tuple[Callable[[], object], str]] = {
     "histograms": (lambda: hs.Plan(hs.FederatedGBDT(rounds=1), BoostedTrees(), VERIFIABLE), "all parties would see them"),
     "short deadline": (lambda: hs.simulate(secure_sums.plan(VERIFIABLE, cohort=3, deadline=0.1), DATA), "set its deadline to 1 s or more"),
     "a large model": (lambda: VerifiableSum().check_size(2 * 10**6, 10, 600.0), "2,000,000 coordinates would take about 400 s"),
-    "L-inf bound on a large model": (lambda: VerifiableSum(largest=0.1).check_size(10**6, 10, 600.0), "about 800 s per round; the maximum is 200,000"),
-    "L-inf bound at the clip norm": (lambda: plan(hs.clip(1.0) | hs.verifiable_sum(largest=1.0)), "linf_bound must be below the clip norm of 1"),
-    "L-inf bound too small": (lambda: plan(hs.clip(1.0) | hs.verifiable_sum(largest=1e-4)), "at least a thousandth of it"),
+    "L-inf bound on a large model": (lambda: VerifiableSum(linf_bound=0.1).check_size(10**6, 10, 600.0), "about 800 s per round; the maximum is 200,000"),
+    "L-inf bound at the clip norm": (lambda: plan(hs.clip(1.0) | hs.verifiable_sum(linf_bound=1.0)), "linf_bound must be below the clip norm of 1"),
+    "L-inf bound too small": (lambda: plan(hs.clip(1.0) | hs.verifiable_sum(linf_bound=1e-4)), "at least a thousandth of it"),
 }  # fmt: skip
 
 
@@ -330,6 +330,6 @@ def test_incompatible_plan_is_rejected(reason: str) -> None:
 
 
 def test_random_k_with_error_feedback_preserves_bound() -> None:
-    projected = hs.clip(1.0) | hs.random_k(0.4, feedback=True)
+    projected = hs.clip(1.0) | hs.random_k(0.4, error_feedback=True)
     expected = laws.outcome(hs.simulate(plan(projected | hs.mean("uniform")), DATA).raise_if_failed(), "server")
     laws.equals_oracle(plan(projected | hs.verifiable_sum()), DATA, expected, atol=1e-8)

@@ -280,7 +280,7 @@ def test_vertical_roles_and_joint_prediction():
     pyreadstat.write_sav(pd.DataFrame({"id": ids, "a": signal[0], "ill": (signal[1] > 0) * 1}), "ward.sav")
     pd.DataFrame({"id": ids, "b": signal[1]}).to_feather("lab.feather")
     tables = {"guest": hs.data.load("ward.sav?ids=id&target=ill"), "host": hs.data.load("lab.feather?ids=id")}
-    boosting = hs.vertical.SecureBoost(trees=hs.learners.GradientBoosting(rounds=1, depth=1))
+    boosting = hs.vertical.SecureBoost(trees=hs.learners.GradientBoosting(rounds=1, max_depth=1))
     trained = hs.simulate(hs.Plan(boosting), tables, folder="boost").raise_if_failed()
     joint = hs.Plan(hs.vertical.JointPrediction(), inputs={"model": "run:boost"})
     hs.simulate(joint, tables, inputs={"model": trained}, folder="joint").raise_if_failed()

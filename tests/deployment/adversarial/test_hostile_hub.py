@@ -621,7 +621,7 @@ def test_unstarted_offers_leave_no_keys(tmp_path: Path) -> None:
 
 
 def test_run_time_limit_frees_slot(tmp_path: Path) -> None:
-    limits = NodeLimits(run=0.05, runs_at_once=1)
+    limits = NodeLimits(max_run_time=0.05, max_concurrent_runs=1)
 
     async def scenario() -> None:
         async with with_malicious_hub(tmp_path, limits=limits) as (hub, node):
@@ -647,7 +647,7 @@ def test_run_time_limit_frees_slot(tmp_path: Path) -> None:
 
 def test_mismatched_start_frees_slot(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with with_malicious_hub(tmp_path, limits=NodeLimits(runs_at_once=1)) as (hub, _):
+        async with with_malicious_hub(tmp_path, limits=NodeLimits(max_concurrent_runs=1)) as (hub, _):
             good = offer(hub)
             await hub.control(good)
             assert (await hub.answer(Answer)).verdict == "accepted"

@@ -36,7 +36,7 @@ def test_oversized_model_fails_run_with_reason(tmp_path: Path) -> None:
     large = FEDAVG.replace('"softmax"', '"mlp"\nhidden = [200]')
 
     async def scenario() -> None:
-        async with federation(tmp_path, TWO, hub=HubSettings(limits=HubLimits(message=5000))) as fed:
+        async with federation(tmp_path, TWO, hub=HubSettings(limits=HubLimits(max_message_size=5000))) as fed:
             view = await fed.end(await fed.submit(large))
             assert (view.status, view.party) == ("failed", "server")
             assert "[limits] max_message_size of 'server' is 5,000" in view.cause

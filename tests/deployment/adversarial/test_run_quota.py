@@ -14,7 +14,7 @@ from hansa.errors import ConfigError, NotAuthorized
 from tests.deployment.federation import PLAN, drive, federation
 
 FEDAVG = PLAN.format(name="fedavg")
-QUOTA_OF_THREE = HubSettings(limits=HubLimits(runs_at_once=1, runs_each=3))
+QUOTA_OF_THREE = HubSettings(limits=HubLimits(max_concurrent_runs=1, max_runs_per_submitter=3))
 
 
 def test_quota_is_per_submitter(tmp_path: Path) -> None:

@@ -70,7 +70,7 @@ class Homes:
             party=list(self.names).index(name),
         )
         policy = Policy(
-            protocols=("*",), learners=("*",), submitters=("*",), data=("*",), servers=("*",), approval="automatic",
+            protocols=("*",), learners=("*",), submitters=("*",), data=("*",), aggregators=("*",), approval="automatic",
             min_parties=1,
         )  # fmt: skip
         return NodeSettings(data={"table": binding}, policy=policy)

@@ -244,7 +244,7 @@ def test_resumed_run_shows_both_versions_everywhere(tmp_path, capfd):
 
 
 def test_vertical_training_never_continues_on_other_rows(tmp_path):
-    plan = hs.Plan(VerticalRegression(epochs=1, scheme="okamoto-uchiyama", level="toy")).to_toml()
+    plan = hs.Plan(VerticalRegression(epochs=1, scheme="okamoto-uchiyama", security_level="toy")).to_toml()
     roles = {"guest": api.RolePlacement(("node-0",)), "host": api.RolePlacement(("node-1",))}
 
     def export_accounts(name, column, values):

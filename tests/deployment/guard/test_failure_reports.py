@@ -56,7 +56,7 @@ def test_only_messages_that_hansa_worded_without_data_are_public():
 @pytest.mark.slow
 def test_secure_query_with_small_bound_does_not_reveal_local_sums(tmp_path, logged):
     """The submitter chooses ``largest``, so it could otherwise read each party's sum from the run's events."""
-    query = Analysis(query=Statistics(("petal length (cm)",)), largest=1.0, deadline=600.0)
+    query = Analysis(query=Statistics(("petal length (cm)",)), max_abs_sum=1.0, deadline=600.0)
     plan = hs.Plan(query, aggregation=hs.clip(1.0) | hs.secure_sum(), seed=3).to_toml()
 
     async def scenario():

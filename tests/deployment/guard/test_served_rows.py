@@ -123,7 +123,7 @@ def test_neither_new_service_nor_restore_resets_quota(tmp_path: Path) -> None:
                 assert isinstance(answer, PredictionAnswer)
                 return answer
 
-            model = hs.Plan(VerticalRegression(epochs=1, scheme="okamoto-uchiyama", level="toy"), name="model")
+            model = hs.Plan(VerticalRegression(epochs=1, scheme="okamoto-uchiyama", security_level="toy"), name="model")
             assert (await fed.end(await fed.submit(model.to_toml(), roles=roles))).status == "completed"
             await fed.stop_node("node-1")
             backup.take(tmp_path / "node-1", tmp_path / "backup.tar", time.time())

@@ -165,7 +165,7 @@ def test_invalid_upload_is_rejected_and_leaves_no_file(tmp_path: Path, monkeypat
 
     async def scenario() -> None:
         (tmp_path / "fed").mkdir()
-        limits = HubSettings(limits=HubLimits(message=1000))
+        limits = HubSettings(limits=HubLimits(max_message_size=1000))
         async with federation(tmp_path / "fed", TWO, hub=limits, start=()) as fed:
             for frames, kind, pattern in cases:
                 with pytest.raises(kind, match=pattern):

@@ -34,7 +34,7 @@ def make_plan(model, evaluation=""):
 
 
 def test_result_fits_or_run_is_refused_before_training(tmp_path):
-    hub = HubSettings(limits=HubLimits(message=1_000_000), policy=HubPolicy(code=("*",)))
+    hub = HubSettings(limits=HubLimits(max_message_size=1_000_000), policy=HubPolicy(allowed_imports=("*",)))
 
     async def scenario():
         async with federation(tmp_path, TWO, hub=hub, policy=replace(ANYTHING, code=("*",))) as fed:

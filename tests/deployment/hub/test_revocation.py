@@ -135,7 +135,9 @@ def test_revocation_between_accept_and_start_applies(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_revocation_applies_to_unexamined_offer(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with federation(tmp_path, iris(3), start=["node-0", REVOKED], limits=NodeLimits(runs_at_once=1)) as fed:
+        async with federation(
+            tmp_path, iris(3), start=["node-0", REVOKED], limits=NodeLimits(max_concurrent_runs=1)
+        ) as fed:
             node = fed.nodes["node-0"]
             first = await fed.submit(LONG)
             await fed.until(lambda: node.runs.state(first) == "accepted", "it waits for the others")

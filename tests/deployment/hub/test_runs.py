@@ -198,7 +198,7 @@ def test_cause_lists_all_timely_refusals(tmp_path: Path, monkeypatch: pytest.Mon
 @pytest.mark.slow
 def test_revoking_submitter_stops_its_runs(tmp_path: Path) -> None:
     async def scenario() -> None:
-        limits = HubSettings(limits=HubLimits(runs_at_once=2))
+        limits = HubSettings(limits=HubLimits(max_concurrent_runs=2))
         async with federation(tmp_path, TWO, hub=limits, start=["node-0"]) as fed:
             async with fed.person("ada", "submitter") as ada:
                 runs = [await fed.submit(with_cohort(LONG, 1), ada, parties=("node-0",))]
@@ -344,7 +344,7 @@ def test_server_refusal_fails_run_immediately(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_manual_approval_extends_join_window_until_timeout(tmp_path: Path) -> None:
     async def scenario() -> None:
-        now, hub = time.time(), HubSettings(limits=HubLimits(approval=100.0))
+        now, hub = time.time(), HubSettings(limits=HubLimits(approval_timeout=100.0))
         async with federation(tmp_path, TWO, hub=hub, start=["node-0"], clock=lambda: now) as fed:
             manual = fed.settings("node-1", policy=replace(ANYTHING, approval="manual"))
             node = await fed.start_node("node-1", manual)
@@ -409,7 +409,7 @@ def test_stopped_run_resumes_to_identical_model(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_queued_and_joining_runs_can_be_stopped_and_resumed(tmp_path: Path) -> None:
-    settings = HubSettings(limits=HubLimits(runs_at_once=1))
+    settings = HubSettings(limits=HubLimits(max_concurrent_runs=1))
 
     async def scenario() -> None:
         async with federation(tmp_path, TWO, hub=settings, start=["node-0"]) as fed:
@@ -429,7 +429,7 @@ def test_queued_and_joining_runs_can_be_stopped_and_resumed(tmp_path: Path) -> N
 
 
 def test_scheduler_prefers_owner_with_fewest_active_runs(tmp_path: Path) -> None:
-    settings = HubSettings(limits=HubLimits(runs_at_once=2))
+    settings = HubSettings(limits=HubLimits(max_concurrent_runs=2))
 
     async def scenario() -> None:
         async with (
@@ -453,7 +453,7 @@ def test_scheduler_prefers_owner_with_fewest_active_runs(tmp_path: Path) -> None
 @pytest.mark.slow
 @pytest.mark.parametrize("crash", [False, True])
 def test_hub_restart_recovers_runs_in_every_state(crash: bool, tmp_path: Path) -> None:
-    settings = HubSettings(limits=HubLimits(runs_at_once=2))
+    settings = HubSettings(limits=HubLimits(max_concurrent_runs=2))
     once = with_cohort(FEDAVG, 1)
     plan = once.replace("rounds = 3", "rounds = 8")
 
@@ -498,7 +498,7 @@ def test_join_window_elapses_while_hub_is_down(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_run_fails_at_time_limit(tmp_path: Path) -> None:
-    settings = HubSettings(limits=HubLimits(run=0.1))
+    settings = HubSettings(limits=HubLimits(max_run_time=0.1))
 
     async def scenario() -> None:
         async with federation(tmp_path, TWO, hub=settings) as fed:
@@ -684,7 +684,7 @@ def test_plans_run_with_sufficient_invited_parties(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_node_enforces_runs_at_once(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with federation(tmp_path, TWO, limits=NodeLimits(runs_at_once=1)) as fed:
+        async with federation(tmp_path, TWO, limits=NodeLimits(max_concurrent_runs=1)) as fed:
             peak = 0
 
             def busy(run: str) -> Callable[[], bool]:

@@ -25,7 +25,7 @@ def train_once(fed):
 SKIPPING = {
     "fedavg": hs.FedAvg(rounds=2, cohort=4, missed_quorum="skip"),
     "scaffold": Scaffold(rounds=2, cohort=4, missed_quorum="skip"),
-    "fedbuff": hs.FedBuff(rounds=2, concurrency=4, buffer=2, missed_quorum="skip"),
+    "fedbuff": hs.FedBuff(rounds=2, concurrency=4, buffer_size=2, missed_quorum="skip"),
     "cyclic": Cyclic(rounds=2, quorum=0.25),
     "driver": hs.Driven(main=train_once, rounds=1, missed_quorum="skip"),
 }

@@ -443,7 +443,7 @@ def test_restored_node_counts_as_refusing_open_offer(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_queued_resume_fails_if_node_lost_its_state(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with federation(tmp_path, TWO, hub=HubSettings(limits=HubLimits(runs_at_once=1))) as fed:
+        async with federation(tmp_path, TWO, hub=HubSettings(limits=HubLimits(max_concurrent_runs=1))) as fed:
             first = await fed.submit(LONG)
             await wait_for_round(fed, first, 2)
             second = await fed.submit(FEDAVG)

@@ -29,8 +29,8 @@ from tests.deployment.federation import PLAN, Federation, drive, federation, iri
 from tests.deployment.hub.runs import start_long_run
 
 FEDAVG = PLAN.format(name="fedavg").replace("rounds = 3", "rounds = 1").replace("cohort = 4", "cohort = 1")
-SHORT = HubSettings(limits=HubLimits(keep=3600.0))
-FOREVER = HubSettings(limits=HubLimits(keep=0.0))
+SHORT = HubSettings(limits=HubLimits(retention=3600.0))
+FOREVER = HubSettings(limits=HubLimits(retention=0.0))
 
 
 def tables_with(database: Database, run: str) -> set[str]:
@@ -123,7 +123,7 @@ def test_forget_deletes_saved_state_of_that_run_only(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_forget_rejects_active_run(tmp_path: Path) -> None:
     async def scenario() -> None:
-        settings = HubSettings(limits=HubLimits(runs_at_once=2))
+        settings = HubSettings(limits=HubLimits(max_concurrent_runs=2))
         async with federation(tmp_path, iris(2), start=["node-0"], hub=settings) as fed:
             active_run = await start_long_run(fed, parties=("node-0",))
             joining, queued = await fed.submit(FEDAVG, seconds=9e3), await fed.submit(FEDAVG)
@@ -480,7 +480,7 @@ def test_node_that_accepted_retracted_offer_receives_end(tmp_path: Path) -> None
 
 # Retention on nodes.
 
-SHORT_NODE = NodeLimits(runs_at_once=8, keep=3600.0)
+SHORT_NODE = NodeLimits(max_concurrent_runs=8, retention=3600.0)
 
 
 def deleted_on_node(fed: Federation, name: str) -> list[str]:

@@ -53,7 +53,7 @@ def test_node_template_shows_defaults() -> None:
     settings = parse(NodeSettings, template_node(), PATH)
     assert replace(settings, policy=Policy()) == NodeSettings()
     assert replace(settings.policy, protocols=(), learners=()) == Policy(
-        published_only=True,
+        published_constructions_only=True,
         trust_hub=False,
         check_every_delta=True,
         allow_evaluation=True,
@@ -157,8 +157,8 @@ def test_full_node_config() -> None:
     """
     node = parse(NodeSettings, text, PATH)
     assert node.listen == Address("0.0.0.0", 7402) and node.health == Address("127.0.0.1", 0)
-    assert node.limits == NodeLimits(memory=8 * 10**9, gpus=(0, 2), run=43200.0)
-    assert node.policy.require == (Required("clip"), Required("clip", most={"bound": 1.0}))
+    assert node.limits == NodeLimits(memory=8 * 10**9, gpus=(0, 2), max_run_time=43200.0)
+    assert node.policy.require == (Required("clip"), Required("clip", max={"bound": 1.0}))
     assert (
         node.data["hearts"].party == 2
         and str(node.data["hearts"].partition) == "Dirichlet(alpha=0.3, min_partition_size=1)"

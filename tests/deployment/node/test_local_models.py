@@ -82,7 +82,7 @@ def test_fetched_model_file_has_the_tensors_of_a_simulated_one(tmp_path: Path, s
     plan = f'[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 2\n[learner]\nname = "torch"\nmodel = "{code[0]}"\n'
 
     async def scenario() -> None:
-        hub = HubSettings(policy=HubPolicy(code=code))
+        hub = HubSettings(policy=HubPolicy(allowed_imports=code))
         async with federation(tmp_path, TWO, policy=replace(ANYTHING, code=code), hub=hub) as fed:
             view = await fed.end(await fed.submit(plan, server=server))
             assert view.status == "completed", view.cause

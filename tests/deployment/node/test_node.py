@@ -324,7 +324,7 @@ def test_invalid_control_messages_are_rejected(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_run_time_limit_persists_across_restarts(tmp_path: Path) -> None:
     now = [0.0]
-    limits = NodeLimits(run=3600.0)
+    limits = NodeLimits(max_run_time=3600.0)
 
     async def scenario() -> None:
         now[0] = time.time()

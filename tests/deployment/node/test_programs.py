@@ -52,7 +52,7 @@ def test_program_folders_are_relative_to_node_toml(tmp_path):
 @pytest.mark.slow
 def test_crashed_script_loses_one_round_and_its_output_stays_on_the_node(tmp_path):
     async def scenario():
-        hub = HubSettings(policy=HubPolicy(code=("*",)))
+        hub = HubSettings(policy=HubPolicy(allowed_imports=("*",)))
         async with federation(tmp_path, hub=hub, policy=replace(ANYTHING, code=("*",)), start=()) as fed:
             await fed.stop_hub()
             await fed.start_hub(replace(fed.hub_settings, data={}))

@@ -29,7 +29,7 @@ def test_hub_waits_beyond_its_join_window(tmp_path, monkeypatch):
 def test_owner_limits_the_time_for_loading(tmp_path, monkeypatch):
     async def scenario():
         delay_loading(monkeypatch)
-        async with federation(tmp_path, TWO, limits=NodeLimits(reading=0.01)) as fed:
+        async with federation(tmp_path, TWO, limits=NodeLimits(data_load_timeout=0.01)) as fed:
             assert "cannot be used" in (await fed.end(await fed.submit(FEDAVG))).cause
 
     drive(scenario())

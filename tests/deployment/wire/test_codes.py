@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from hansa.core.codes import Code, decode_code, encode_code
+from hansa.core.codes import Code, decode_code
 from hansa.core.message import decode, encode, tag_in
 from hansa.core.patterns.progress import (
     PooledProgress,
@@ -22,7 +22,7 @@ from hansa.deployment.store import Database, Mailbox, NodeRunTable, RunTable
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 from hansa.deployment.wire import api, events, packets, reasons
 from hansa.migrations.home.reasons import upgrade_event, upgrade_reason
-from tests.deployment.rewording import ALL_CODES, REWORDED, reword
+from tests.deployment.rewording import ALL_CODES
 
 RUN = "00000000000000ff"
 BUSY = "busy with another run; it will answer when that run ends"
@@ -79,10 +79,6 @@ def test_stored_event_gets_its_code(kind, text, code):
     assert (event.text, event.code) == (text, code)
 
 
-
-
-
-
 @pytest.mark.parametrize(
     ("progress", "tag"),
     [(Progress(5, {}), "hansa.progress/2"), (PooledProgress(5, {}, counts=[2.0, 1.0]), "hansa.pooled-progress/2")],
@@ -113,8 +109,6 @@ def test_codes_that_would_make_a_report_too_large_are_omitted():
     padding = "x" * (packets.MAX_PROGRESS - len(encode(progress)))
     largest = encode(replace(progress, note=progress.note + padding))
     assert len(largest) == packets.MAX_PROGRESS and upgrade_progress(largest) == largest
-
-
 
 
 @pytest.mark.parametrize(

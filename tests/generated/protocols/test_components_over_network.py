@@ -52,7 +52,7 @@ def test_dp_sgd_runs_over_a_network(tmp_path):
     y = (x[:, 0] > 0).astype(np.int64)
     data = hs.data.from_parties({"north": (x[:300], y[:300]), "south": (x[300:], y[300:])}, test=0.0)
     private = DPSGDConfig(1.0)
-    learner = hs.learners.Softmax(classes=2, batch_size=50, optimizer=hs.SGD(0.5), private=private)
+    learner = hs.learners.Softmax(classes=2, batch_size=50, optimizer=hs.SGD(0.5), dp_sgd=private)
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=2), learner)
 
     model = loopback.run(plan, data, tmp_path)["server"]

@@ -76,7 +76,7 @@ def test_learner_survives_replay(name):
 
 @pytest.mark.slow
 def test_secure_groups_survive_replay():
-    aggregation = hs.clip(2.0) | hs.secure_groups(rule=hs.trimmed_mean(byzantine=1), groups=3, least=3)
+    aggregation = hs.clip(2.0) | hs.secure_groups(rule=hs.trimmed_mean(byzantine=1), groups=3, min_group_size=3)
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=9, quorum=1.0), hs.learners.Linear(), aggregation)
     laws.survives_replay(plan, regression([8] * 9))
 

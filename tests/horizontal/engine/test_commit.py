@@ -55,9 +55,7 @@ def assert_states_agree(outcome: hs.Run, atol: float = 1e-5) -> None:
 
 def test_every_registered_stage_has_a_pipeline() -> None:
     fleet_only = {"helper_sum"}  # no algorithm with client state runs on a fleet
-    assert set(pipelines.ALL) | fleet_only == {
-        registry.standard_name("stages", name) for name in registry.BUILT_IN["stages"]
-    }
+    assert set(pipelines.ALL) | fleet_only == set(registry.BUILT_IN["stages"])
 
 
 @pytest.mark.slow(except_for=["mean-feddyn", "signsgd-scaffold", "top_k-scaffold"])

@@ -54,7 +54,7 @@ MANY = {
 
 def search_bins(column, weights=None, bins=64):
     """Run the federated search over three parties; return the bins and the number of rounds."""
-    learner, rounds = BoostedTrees(classes=2, bins=bins), 0
+    learner, rounds = BoostedTrees(classes=2, max_bins=bins), 0
     data = Examples(column[:, None], np.arange(len(column)) % 2, weights=weights)
     search = BinSearch(learner, learner.trees(learner.init(Key.root(0), data)))
     while not search.done:
@@ -116,7 +116,7 @@ def test_missing_column_and_float32_categories():
 
 
 def test_model_of_0_2_rounds_its_inputs_to_float32():
-    x, learner = np.repeat([[0.35], [0.7]], 30, axis=0), BoostedTrees(bins=3)
+    x, learner = np.repeat([[0.35], [0.7]], 30, axis=0), BoostedTrees(max_bins=3)
     bins = Bins(3, (np.array([float(np.float32(0.35))]),), float32=True)
     params = encode_trees(replace(GradientBoosting(rounds=3).train(x, x[:, 0] > 0.5, bins=bins)))
     assert "cover" not in params.layout.names
@@ -134,7 +134,7 @@ def test_model_of_0_2_rounds_its_inputs_to_float32():
     ],
 )
 def test_run_separates_values_that_float32_merges(settings, aggregation):
-    x, learner = FEW["shifted by 1e9"][:, None], BoostedTrees(depth=1, bins=8, learning_rate=1.0)
+    x, learner = FEW["shifted by 1e9"][:, None], BoostedTrees(max_depth=1, max_bins=8, learning_rate=1.0)
     data = hs.data.arrays(x, (WEEK > 3).astype(int)).partition(hs.data.IID(), parties=3)
     run = hs.simulate(hs.Plan(hs.FederatedGBDT(rounds=1, **settings), learner, aggregation), data).raise_if_failed()
     assert run.metrics["test_accuracy"] == 1
@@ -147,11 +147,13 @@ def test_vertical_protocols_separate_values_that_float32_merges():
         "guest": hs.data.arrays(NORMAL[:200, None], (week > 3).astype(int), ids=ids),
         "host": hs.data.arrays(np.column_stack([1e9 + week, week]), None, ids=ids),
     }
-    run = hs.simulate(hs.Plan(hs.vertical.InformationValue(level="toy")), data).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.vertical.InformationValue(security_level="toy")), data).raise_if_failed()
     shifted, plain = run.results["host"].values.array
     assert shifted == plain > 5
     data["host"] = hs.data.arrays(1e9 + week[:, None], None, ids=ids)
-    plan = hs.Plan(hs.vertical.SecureBoost(trees=GradientBoosting(rounds=1, depth=1, learning_rate=1.0), level="toy"))
+    plan = hs.Plan(
+        hs.vertical.SecureBoost(trees=GradientBoosting(rounds=1, max_depth=1, learning_rate=1.0), security_level="toy")
+    )
     model = hs.simulate(plan, data).raise_if_failed()
     scoring = hs.Plan(hs.vertical.JointPrediction(), inputs={"model": "run:model"})
     joint = hs.simulate(scoring, data, inputs={"model": model}).raise_if_failed()

@@ -87,7 +87,9 @@ def test_client_rejects_requests_outside_the_budget() -> None:
 
 def test_resumed_run_skips_possibly_answered_requests() -> None:
     """The first attempt may have stopped at the last level of its trees, and clients reject a repeated query."""
-    program = FederatedGBDT(rounds=2, row_noise=NOISE, ranges=RANGE).roles(BoostedTrees(**SMALL, classes=2), hs.mean())
+    program = FederatedGBDT(rounds=2, record_level_dp=NOISE, ranges=RANGE).roles(
+        BoostedTrees(**SMALL, classes=2), hs.mean()
+    )
     requested, state = list[int](), None
     for attempt in range(2):
         me = FakeParty("server", roster={"client": ["a", "b"]}, saved=state)
@@ -106,7 +108,7 @@ def test_row_with_unknown_label_is_skipped() -> None:
     )
     task = LeafTask(1, 1.0, 1, 1, {}, 1, model, model, Tensor(np.zeros((1, 2), np.int32)), 2.0**-PRECISION)
     role, sent = (
-        FederatedGBDT(rounds=3, row_noise=NOISE, ranges=RANGE).roles(BoostedTrees(**SMALL), hs.mean())["client"],
+        FederatedGBDT(rounds=3, record_level_dp=NOISE, ranges=RANGE).roles(BoostedTrees(**SMALL), hs.mean())["client"],
         [],
     )
     for labels in ([0, 1] * 4 + [2], [0, 1] * 4):
@@ -125,7 +127,7 @@ def make_table(rows: int) -> Any:
 
 def test_dp_trees_learn_on_large_data() -> None:
     data = make_table(5_000).partition(hs.data.IID(), parties=2)
-    plan = hs.Plan(FederatedGBDT(rounds=3, row_noise=NOISE, ranges=RANGE), BoostedTrees(**SMALL))
+    plan = hs.Plan(FederatedGBDT(rounds=3, record_level_dp=NOISE, ranges=RANGE), BoostedTrees(**SMALL))
     outcome = hs.simulate(plan, data).raise_if_failed()
     assert outcome.metrics["test_accuracy"] > 0.85
     assert statement(plan).guarantee.startswith(
@@ -137,7 +139,8 @@ def test_dp_trees_learn_on_large_data() -> None:
 @pytest.mark.slow
 def test_resume_reproduces_the_same_noise() -> None:
     plan = hs.Plan(
-        FederatedGBDT(rounds=2, row_noise=RecordLevelDP(50.0), ranges=RANGE, shown=True), BoostedTrees(**SMALL)
+        FederatedGBDT(rounds=2, record_level_dp=RecordLevelDP(50.0), ranges=RANGE, reveal_histograms=True),
+        BoostedTrees(**SMALL),
     )
     data = make_table(300).partition(hs.data.IID(), parties=2)
     laws.resumes_identically(plan, data)
@@ -151,7 +154,7 @@ def test_settings_without_dp_guarantee_are_rejected() -> None:
         ({"ranges": ()}, {}, "needs ranges"),
         ({"ranges": ((1.0, 0.0),)}, {}, "needs ranges"),
         ({"ranges": RANGE, "bagging": True}, {}, "remove bagging"),
-        ({"ranges": RANGE, "evaluation": hs.Evaluation(unseen=1)}, {}, "evaluation.held_out_clients"),
+        ({"ranges": RANGE, "evaluation": hs.Evaluation(held_out_clients=1)}, {}, "evaluation.held_out_clients"),
         ({"ranges": RANGE, "row_noise": None}, {}, "remove ranges"),
         ({"ranges": RANGE, "row_noise": RecordLevelDP(100.0)}, {}, "the server would see each party's histograms"),
     ):

@@ -65,7 +65,7 @@ def test_trees_match_pooled_training(classes: int, more: Any) -> None:
 def test_rare_targets_survive_target_scaling(usual: float, size: float) -> None:
     x = (np.arange(1000) < 12).astype(np.float32)[:, None]
     data = hs.data.arrays(x, (usual + size * x[:, 0]).astype(np.float32)).partition(hs.data.IID(), parties=2, test=0.0)
-    learner = BoostedTrees(loss="squared_error", depth=1, min_samples_leaf=5, learning_rate=1.0, l2=0.0)
+    learner = BoostedTrees(loss="squared_error", max_depth=1, min_samples_leaf=5, learning_rate=1.0, l2=0.0)
     run = train_gbdt(data, learner=learner, rounds=1).raise_if_failed()
     assert run.params is not None
     assert np.ptp(learner.predict(run.params, x)) == pytest.approx(size, rel=0.01)
@@ -125,17 +125,19 @@ def test_resumed_secure_run_needs_all_clients() -> None:
 
 
 def test_discloses_only_histograms_and_trees() -> None:
-    plan = hs.Plan(FederatedGBDT(rounds=2, shown=True, evaluation=QUIET), BoostedTrees(loss="squared_error", **SMALL))
+    plan = hs.Plan(
+        FederatedGBDT(rounds=2, reveal_histograms=True, evaluation=QUIET), BoostedTrees(loss="squared_error", **SMALL)
+    )
     declared: Any = {"server": {Contribution}, "client": {BinTask, LeafTask}}
     laws.discloses_only(plan, regression((30, 40, 35)), declared, single_updates={"server"})
-    bags = hs.Plan(FederatedGBDT(rounds=2, bagging=True, shown=True, evaluation=QUIET), plan.learner)
+    bags = hs.Plan(FederatedGBDT(rounds=2, bagging=True, reveal_histograms=True, evaluation=QUIET), plan.learner)
     declared = {"server": {Contribution, OwnTrees}, "client": {BinTask, TreeTask}}
     laws.discloses_only(bags, regression((30, 40, 35)), declared, single_updates={"server"})
 
 
 @pytest.mark.slow
 def test_resumes_from_checkpoint() -> None:
-    plan = hs.Plan(FederatedGBDT(rounds=2, shown=True), BoostedTrees(loss="squared_error", **SMALL))
+    plan = hs.Plan(FederatedGBDT(rounds=2, reveal_histograms=True), BoostedTrees(loss="squared_error", **SMALL))
     laws.resumes_identically(plan, regression((30, 40)))
     laws.survives_state_loss(plan, regression((30, 40)))
 
@@ -157,7 +159,7 @@ def test_runs_over_network(bagging: bool) -> None:
 def test_forest_averages_trees_with_row_and_column_subsampling() -> None:
     data = pooled_data(2).partition(hs.data.IID(), parties=3, test=0.0)
     config: Any = {**SMALL, "learning_rate": 1.0, "rows": 0.6, "columns": 0.4}
-    nine, single = (BoostedTrees(forest=count, **config) for count in (9, 1))
+    nine, single = (BoostedTrees(num_parallel_tree=count, **config) for count in (9, 1))
     forest, tree = (
         learner.trees(train_gbdt(data, rounds=1, learner=learner).params).trees for learner in (nine, single)
     )  # type: ignore[arg-type]
@@ -165,7 +167,7 @@ def test_forest_averages_trees_with_row_and_column_subsampling() -> None:
     assert {int(member.column[0]) for member in forest} == {0, 1, 2}
     np.testing.assert_allclose(9 * forest[0].value, tree[0].value)
     with pytest.raises(ConfigError, match="trees of a forest would be equal"):
-        BoostedTrees(forest=2)
+        BoostedTrees(num_parallel_tree=2)
 
 
 def test_early_stopping_keeps_best_model() -> None:
@@ -185,7 +187,7 @@ def test_run_predicts_new_rows(tmp_path: Path) -> None:
     lines = [f"{a:.4f},{b:g},{c:g},{'abc'[label]}".replace("nan", "") for (a, b, c), label in zip(x, y, strict=True)]
     (tmp_path / "rows.csv").write_text("\n".join(["age,ward,dose,risk", *lines]))
     source = hs.data.load(f"csv:{tmp_path / 'rows.csv'}", target="risk", missing="keep")
-    plan = hs.Plan(FederatedGBDT(rounds=10, shown=True), BoostedTrees(**SMALL))
+    plan = hs.Plan(FederatedGBDT(rounds=10, reveal_histograms=True), BoostedTrees(**SMALL))
     hs.simulate(plan, source.partition(hs.data.IID(), parties=3), folder=tmp_path / "run").raise_if_failed()
     predictions = hs.read_run(tmp_path / "run").predict(tmp_path / "rows.csv")
     assert np.mean([prediction == "abc"[label] for prediction, label in zip(predictions, y, strict=True)]) > 0.75
@@ -255,7 +257,7 @@ def test_no_secure_aggregation_claim_for_local_trees() -> None:
 def test_bagging_and_cyclic_pass_protocol_conformance(how: str) -> None:
     data = pooled_data(2).partition(hs.data.IID(), parties=3)
     settings: Any = {"rounds": 5 if how == "cyclic" else 2, how: True, "evaluation": QUIET}
-    plan = hs.Plan(FederatedGBDT(**settings), BoostedTrees(**SMALL, rows=0.8, columns=0.7), SECURE)
+    plan = hs.Plan(FederatedGBDT(**settings), BoostedTrees(**SMALL, subsample=0.8, colsample_bynode=0.7), SECURE)
     laws.resumes_identically(plan, data)
     laws.survives_state_loss(plan, data)
 
@@ -272,7 +274,7 @@ def test_bagging_and_cyclic_pass_protocol_conformance(how: str) -> None:
             "or record_level_dp",
         ),
         (
-            FederatedGBDT(rounds=1, shown=True),
+            FederatedGBDT(rounds=1, reveal_histograms=True),
             BoostedTrees(),
             hs.quantize(8) | hs.mean(),
             "'Quantize' would change the sums",

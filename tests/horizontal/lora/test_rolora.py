@@ -91,7 +91,7 @@ def test_noise_leaves_the_frozen_factor_unchanged() -> None:
 
 def test_unmatched_patterns_and_dp_sgd_are_rejected() -> None:
     with pytest.raises(ConfigError, match="at least two patterns"):
-        hs.RoLoRA(rounds=1, cohort=3, turns=("*lora_B*",))
+        hs.RoLoRA(rounds=1, cohort=3, alternating_tensors=("*lora_B*",))
     with pytest.raises(ConfigError, match="the model has no tensor"):
         simulate(hs.RoLoRA(rounds=1, cohort=3), hs.learners.Softmax())
     private = replace(LEARNER, private=hs.learners.DPSGDConfig(noise_multiplier=1.0))

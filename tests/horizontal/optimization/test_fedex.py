@@ -101,7 +101,7 @@ def test_search_that_violates_plan_privacy_is_rejected() -> None:
         run(search, DATA, aggregation=hs.clip(1.0) | hs.secure_sum())
     with pytest.raises(ConfigError, match="DP stages do not release"):
         run(search, DATA, aggregation=hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0))
-    private: Any = hs.learners.Softmax(private=hs.learners.DPSGDConfig(1.0, 1.0))
+    private: Any = hs.learners.Softmax(dp_sgd=hs.learners.DPSGDConfig(1.0, 1.0))
     with pytest.raises(PlanError, match="losses without noise"):
         hs.Plan(search, private)
     for wrong, pattern in (

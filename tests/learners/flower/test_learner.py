@@ -50,7 +50,7 @@ def fit(learner, site, round):
 
 def test_secure_sum_by_examples_equals_flower(tmp_path):
     write_project(tmp_path)
-    secure = hs.clip(5.0) | hs.secure_sum(weights="examples", most_examples=30)
+    secure = hs.clip(5.0) | hs.secure_sum(weights="examples", max_weight=30)
     protocol = hs.FedAvg(rounds=3, cohort=3, evaluation=hs.Evaluation(parties_every=1))
     run = hs.simulate(hs.Plan(protocol, Flower(**TINY), secure), PARTIES, progress=False).raise_if_failed()
     for ours, theirs in zip(run.model().values(), run_with_flower(), strict=True):

@@ -35,7 +35,7 @@ def drive(fed):
         (hs.FedAvg(rounds=1, cohort=2), "round"),
         (hs.Driven(main=drive, rounds=1), "run"),
         (hs.Cyclic(rounds=2), "run"),
-        (hs.FedBuff(rounds=2, buffer=2, concurrency=2), "run"),
+        (hs.FedBuff(rounds=2, buffer_size=2, concurrency=2), "run"),
     ],
 )
 def test_script_ends_with_the_final_model(tmp_path, protocol, lifetime):

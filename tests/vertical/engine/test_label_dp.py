@@ -16,7 +16,7 @@ TOY = {"scheme": "okamoto-uchiyama", "level": "toy"}
 PROTOCOLS = [
     VerticalRegression(epochs=2, evaluate_every=1, **TOY),
     MPCRegression(epochs=2),
-    SecureBoost(trees=hs.learners.GradientBoosting(rounds=2, depth=2, min_samples_leaf=5), **TOY),
+    SecureBoost(trees=hs.learners.GradientBoosting(rounds=2, max_depth=2, min_samples_leaf=5), **TOY),
     SplitLearning(epochs=2, evaluate_every=1),
     TransferLearning(**TOY),
 ]

@@ -71,7 +71,7 @@ def test_training_and_inference_use_the_selected_features() -> None:
     x = X.copy()
     x[::7, 5] = np.nan  # missing values get a weight of evidence too
     selection = hs.simulate(plan(weights=True), data(x)).raise_if_failed()
-    config = VerticalRegression(epochs=8, optimizer=hs.SGD(1.0), scheme="okamoto-uchiyama", level="toy")
+    config = VerticalRegression(epochs=8, optimizer=hs.SGD(1.0), scheme="okamoto-uchiyama", security_level="toy")
     model = hs.simulate(hs.Plan(config, inputs={"columns": "run:a"}), data(x), inputs={"columns": selection})
     parts = [model.raise_if_failed().results[name] for name in PARTIES]
     assert [part.center.shape[0] for part in parts if isinstance(part, RegressionPart)] == [1, 1, 1]

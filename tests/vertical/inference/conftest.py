@@ -12,5 +12,5 @@ from tests.vertical.secureboost.cases import data, plan
 
 @pytest.fixture(scope="module", params=["trees", "regression"])
 def model(request: pytest.FixtureRequest) -> hs.Run:
-    config = VerticalRegression(epochs=2, scheme="okamoto-uchiyama", level="toy")
+    config = VerticalRegression(epochs=2, scheme="okamoto-uchiyama", security_level="toy")
     return hs.simulate(*((plan(), data()) if request.param == "trees" else (hs.Plan(config), imputed_data())))

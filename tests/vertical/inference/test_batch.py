@@ -136,7 +136,7 @@ def test_requires_all_training_hosts_in_any_order(trained: hs.Run) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", [
-    SecureBoost(trees=SMALL_TREES, level="toy"), SplitLearning(epochs=1, hide_labels="none"), VerticalRegression(epochs=1, scheme="okamoto-uchiyama", level="toy")
+    SecureBoost(trees=SMALL_TREES, security_level="toy"), SplitLearning(epochs=1, label_defense="none"), VerticalRegression(epochs=1, scheme="okamoto-uchiyama", security_level="toy")
 ])  # fmt: skip
 def test_runs_over_network_for_each_model_type(protocol: Any) -> None:
     laws.runs_over_a_network(INFERENCE_PLAN, imputed_data(), earlier=hs.Plan(protocol, name="trees"), atol=1e-3)

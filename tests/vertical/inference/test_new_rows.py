@@ -19,12 +19,12 @@ from hansa.vertical.engine.checkpoint import Resumable
 pytestmark = pytest.mark.filterwarnings("ignore:column .zip. is read as numbers")
 
 N = 120
-TREES = hs.learners.GradientBoosting(rounds=3, depth=3, learning_rate=0.5)
+TREES = hs.learners.GradientBoosting(rounds=3, max_depth=3, learning_rate=0.5)
 PROTOCOLS = {
     "shared": hs.vertical.MPCRegression(epochs=4),
-    "trees": hs.vertical.SecureBoost(trees=TREES, level="toy"),
+    "trees": hs.vertical.SecureBoost(trees=TREES, security_level="toy"),
     "split": hs.vertical.SplitLearning(epochs=2),
-    "encrypted": hs.vertical.VerticalRegression(epochs=1, level="toy"),
+    "encrypted": hs.vertical.VerticalRegression(epochs=1, security_level="toy"),
 }
 OPTIONS = {
     "mean": {"missing": "mean"},
@@ -255,7 +255,7 @@ def test_training_threshold_binarizes_new_targets(load):
 @pytest.mark.parametrize("woe", [False, True])
 def test_preprocessor_survives_feature_selection(load, woe):
     data = {party: load(frame, missing="mean", standardize="party") for party, frame in FRAMES.items()}
-    selection = hs.vertical.FeatureSelection(min_information_value=0.15, weights=woe, bins=4, level="toy")
+    selection = hs.vertical.FeatureSelection(min_information_value=0.15, woe_encode=woe, bins=4, security_level="toy")
     model = train(PROTOCOLS["shared"], data, columns=train(selection, data))
     ids, tables = held_out_ids(model, data["guest"]), []
     for party, frame in FRAMES.items():
@@ -291,7 +291,7 @@ def test_table_of_only_ids_is_intersected(tmp_path, credit, write):
 @pytest.mark.parametrize("woe", [False, True])
 def test_guest_with_only_ids_and_labels_selects_features(load, woe):
     data = {"guest": load(FRAMES["guest"][["customer", "status"]]), "host": load(FRAMES["host"], missing="mean")}
-    selection = train(hs.vertical.FeatureSelection(weights=woe, bins=4, level="toy"), data)
+    selection = train(hs.vertical.FeatureSelection(woe_encode=woe, bins=4, security_level="toy"), data)
     model = train(PROTOCOLS["shared"], data, columns=selection)
     assert predict(model, *data.values()).metrics["test_roc_auc"] > 0.6
 
@@ -332,7 +332,7 @@ def test_intersection_names_the_files_rows_after_dropping_some(load):
 @pytest.mark.slow
 def test_transfer_learning_names_the_files_rows_after_dropping_some(load):
     data = {party: load(frame, missing="drop") for party, frame in FRAMES.items()}
-    run = train(hs.vertical.TransferLearning(level="toy"), data)
+    run = train(hs.vertical.TransferLearning(security_level="toy"), data)
     assert run.results["host"].table()["row"].tolist() == FRAMES["host"].dropna().index.tolist()
 
 

@@ -61,7 +61,7 @@ def test_no_schedule_deadlocks(model: hs.Run) -> None:
 
 @pytest.mark.slow
 def test_runs_over_network() -> None:
-    config = VerticalRegression(epochs=2, scheme="okamoto-uchiyama", level="toy")
+    config = VerticalRegression(epochs=2, scheme="okamoto-uchiyama", security_level="toy")
     laws.runs_over_a_network(ONLINE, imputed_data(), earlier=hs.Plan(config, name="model"), atol=1e-3)
 
 

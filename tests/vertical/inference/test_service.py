@@ -170,7 +170,7 @@ def test_invalid_settings_are_rejected(model: hs.Run) -> None:
 
 @pytest.mark.slow
 def test_runs_over_network() -> None:
-    config = VerticalRegression(epochs=2, scheme="okamoto-uchiyama", level="toy")
+    config = VerticalRegression(epochs=2, scheme="okamoto-uchiyama", security_level="toy")
     plan = replace(SERVICE, protocol=PredictionService(deadline=1.0, idle=2.5))
     asked = {"guest": [PredictionRequest(1, [["7"]]), PredictionRequest(2, [["58"], ["70"], ["95"]])]}
     laws.runs_over_a_network(plan, imputed_data(), earlier=hs.Plan(config, name="model"), asked=asked, atol=1e-3)

@@ -25,7 +25,7 @@ TARGETS: dict[Family, Array] = {
 
 def plan(family: Family = "logistic", rate: float = 0.5, **settings: Any) -> hs.Plan:
     config: dict[str, Any] = {"epochs": 3, "optimizer": hs.SGD(rate), "scheme": "okamoto-uchiyama", "deadline": 20.0}
-    return hs.Plan(VerticalRegression(family=family, level="toy", **{**config, **settings}))
+    return hs.Plan(VerticalRegression(family=family, security_level="toy", **{**config, **settings}))
 
 
 def data(family: Family = "logistic", y: Array | None = None) -> dict[str, hs.data.Columns]:

@@ -116,7 +116,7 @@ def test_coordinator_decrypts_only_masked_gradients() -> None:
 
 
 @pytest.mark.parametrize("protocol", [
-    VerticalRegression(epochs=1, optimizer=hs.SGD(1.0), test=0.0, scheme="okamoto-uchiyama", level="toy"),
+    VerticalRegression(epochs=1, optimizer=hs.SGD(1.0), test=0.0, scheme="okamoto-uchiyama", security_level="toy"),
     MPCRegression(epochs=1, test=0.0),
 ])  # fmt: skip
 def test_differencing_attack_reveals_a_target(protocol: Any) -> None:
@@ -160,7 +160,9 @@ def test_single_row_feature_leaks_its_target() -> None:
     y = np.arange(40) % 4 == 0
     shop = hs.data.arrays(np.eye(40)[:, :8], None, ids=np.arange(40))  # column i is 1 in row i only
     bank = hs.data.arrays(np.zeros((40, 1)), y.astype(int), ids=np.arange(40))
-    protocol = VerticalRegression(epochs=1, optimizer=hs.SGD(1.0), test=0.0, scheme="okamoto-uchiyama", level="toy")
+    protocol = VerticalRegression(
+        epochs=1, optimizer=hs.SGD(1.0), test=0.0, scheme="okamoto-uchiyama", security_level="toy"
+    )
     part = part_of(hs.simulate(hs.Plan(protocol), {"guest": bank, "host": shop}), "host")
     assert ((part.weights.array > 0) == y[:8]).all()
 

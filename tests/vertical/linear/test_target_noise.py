@@ -81,7 +81,7 @@ def test_exponential_gradients_of_all_epochs_do_not_determine_labels(monkeypatch
 
     def attack():
         steps.clear()
-        protocol = VerticalRegression(family="exponential", test=0.0, scheme="okamoto-uchiyama", level="toy")
+        protocol = VerticalRegression(family="exponential", test=0.0, scheme="okamoto-uchiyama", security_level="toy")
         part = hs.simulate(hs.Plan(protocol), data).raise_if_failed().results["host"]
         rows = part.alignment.rows.array
         columns = encode_features(part, data["host"].x[rows]) / 2**12

@@ -27,7 +27,7 @@ TARGETS = {
     "three classes": np.digitize(SCORE, [-1.0, 1.0]).astype(np.int64),
     "numbers": SCORE.astype(np.float32),
 }
-SMALL_TREES = GradientBoosting(rounds=2, depth=2, min_samples_leaf=8, learning_rate=0.5, bins=8)
+SMALL_TREES = GradientBoosting(rounds=2, max_depth=2, min_samples_leaf=8, learning_rate=0.5, max_bins=8)
 
 
 def plan(trees: GradientBoosting = SMALL_TREES, **settings: Any) -> hs.Plan:

@@ -233,7 +233,7 @@ def test_default_defence_resists_the_unsigned_direction_attack() -> None:
             scores += unsigned_direction_attack(grads[np.argsort(rows)], np.arange(100), y[:100])
         return float(roc_auc(y[100:], scores[100:]))
 
-    assert attack(SplitLearning(epochs=10)) < 0.65 < 0.85 < attack(SplitLearning(epochs=10, hide_labels="none"))
+    assert attack(SplitLearning(epochs=10)) < 0.65 < 0.85 < attack(SplitLearning(epochs=10, label_defense="none"))
 
 
 @pytest.mark.slow
@@ -255,7 +255,9 @@ def test_randomized_response_matches_epsilon() -> None:
 
 
 def test_host_clips_embeddings_and_backpropagates_through_clipping() -> None:
-    protocol = SplitLearning(bottom=MLP(hidden=(4,), loss="mse", dtype="float64"), width=3, bound=0.5)
+    protocol = SplitLearning(
+        bottom=MLP(hidden=(4,), loss="mse", dtype="float64"), embedding_dim=3, embedding_clip_norm=0.5
+    )
     x, key = np.random.default_rng(0).normal(size=(6, 2)), Key.root(0)
     bottom = protocol.bottom.init(key, Examples(x, np.zeros((6, 3))))
     sent, grads = protect_embeddings(protocol, bottom, x, key, bytes(32)), np.random.default_rng(1).normal(size=(6, 3))

@@ -195,9 +195,9 @@ def test_an_unfinished_network_starts_over():
     "protocol",
     [
         plan().protocol,
-        VerticalRegression(epochs=1, level="toy"),
+        VerticalRegression(epochs=1, security_level="toy"),
         SplitLearning(epochs=1),
-        SecureBoost(trees=GradientBoosting(rounds=1, depth=1, min_samples_leaf=5), level="toy"),
+        SecureBoost(trees=GradientBoosting(rounds=1, max_depth=1, min_samples_leaf=5), security_level="toy"),
     ],
     ids=lambda protocol: type(protocol).__name__,
 )

@@ -26,7 +26,6 @@ import numpy as np
 
 from hansa.aggregation.clipping import clip_update
 from hansa.aggregation.compression.error_feedback import split_update, unwrap_update
-from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import StageFacts
 from hansa.core.pipeline import Projection, StageContext
@@ -52,7 +51,6 @@ _MIN_USEFUL_LENGTH: Final = 100
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class CountSketch(Projection[V]):
     """A Count Sketch of each update (FetchSGD). See :func:`count_sketch`."""
@@ -152,7 +150,6 @@ class CountSketch(Projection[V]):
             yield buckets.astype(np.int64), signs
 
 
-@accepts_spellings_of(CountSketch)
 def count_sketch(fraction: float, *, keep: float = 0.05, rows: int = 1, seed: int = 0) -> Projection[V]:
     """Send a Count Sketch of each update, from which the server recovers the largest coordinates of the mean.
 

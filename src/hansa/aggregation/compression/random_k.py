@@ -19,7 +19,6 @@ import numpy as np
 
 from hansa.aggregation.clipping import clip_update
 from hansa.aggregation.compression.error_feedback import compute_residual, split_update, unwrap_update
-from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements, UpdateHandling
 from hansa.core.pipeline import Projection, StageContext
@@ -39,7 +38,6 @@ V = TypeVar("V", Update, Bounded)
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class RandomK(Projection[V]):
     """Random-k sparsification with a mask shared by all parties. See :func:`random_k`."""
@@ -118,7 +116,6 @@ class RandomK(Projection[V]):
         return ends[:-1] + offsets.astype(np.int64), lengths
 
 
-@accepts_spellings_of(RandomK)
 def random_k(fraction: float, *, error_feedback: bool = False, seed: int = 0) -> Projection[V]:
     """Send a random subset of the coordinates, shared by all parties and redrawn each round.
 

@@ -22,7 +22,6 @@ from typing import ClassVar, Final, final
 import numpy as np
 
 from hansa.aggregation.compression.error_feedback import split_update
-from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import StageFacts
 from hansa.core.model.layers import LayerGroup
@@ -43,7 +42,6 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Soteria(ClientStage[Update, Update]):
     """Soteria: prunes one dense layer of each update. See :func:`soteria`."""
@@ -114,7 +112,6 @@ def find_first_dense_layer(layout: Layout) -> str:
     raise ConfigError("soteria: the model has no dense layer with a bias; set 'layer' to the name of a weight matrix")
 
 
-@accepts_spellings_of(Soteria)
 def soteria(fraction: float = 0.2, layer: str = "") -> ClientStage[Update, Update]:
     """Zero the largest columns of one dense layer's update, to hinder gradient inversion (Soteria).
 

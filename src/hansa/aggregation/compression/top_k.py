@@ -24,7 +24,6 @@ from hansa.aggregation.compression.error_feedback import (
     read_part,
     split_update,
 )
-from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements, StageFacts, UpdateHandling
 from hansa.core.pipeline import Codec, Expected, StageContext
@@ -48,7 +47,6 @@ _COUNT_DTYPE: Final = np.dtype("<u4")
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class TopK(Codec[V, Encoded[V]]):
     """Top-k sparsification with error feedback. See :func:`top_k`."""
@@ -145,7 +143,6 @@ def _decode_indices(parts: Mapping[str, Tensor], size: int, count: int) -> Array
     return indices
 
 
-@accepts_spellings_of(TopK)
 def top_k(fraction: float) -> Codec[V, Encoded[V]]:
     """Send the largest-magnitude coordinates of each update, with error feedback.
 

@@ -15,7 +15,6 @@ from typing import Any, ClassVar, Final, Literal, TypeAlias, final, get_args
 from hansa.aggregation.secure import rlwe_sum
 from hansa.aggregation.secure.committee_round import CommitteeSum
 from hansa.aggregation.secure.secure_sum_base import ClientInbox, S, SecureInput, SecureSumBase, ServerRound
-from hansa.config.aliases import accepts_spellings_of
 from hansa.config.extras import from_site, require
 from hansa.core.durations import Workload
 from hansa.core.message import Message
@@ -193,7 +192,6 @@ class EncryptedSum(CommitteeSum[S]):
         return import_module("hansa.aggregation.secure.paillier_sum") if self.scheme == "paillier" else rlwe_sum
 
 
-@accepts_spellings_of(EncryptedSum)
 @records_own_arguments
 def encrypted_sum(
     max_colluding_fraction: float = 0.2,

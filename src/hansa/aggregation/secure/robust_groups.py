@@ -31,7 +31,6 @@ from hansa.aggregation.secure.secure_sum_base import (
     ServerRound,
     encode_weight,
 )
-from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements, StageFacts
 from hansa.core.message import Message
@@ -58,7 +57,6 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
     """A robust rule over group means, each computed by secure aggregation. See :func:`secure_groups`."""
@@ -287,7 +285,6 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         return means
 
 
-@accepts_spellings_of(SecureGroups)
 def secure_groups(
     rule: Aggregation[Any, Mean[Update]],
     groups: int,

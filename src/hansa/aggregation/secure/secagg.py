@@ -112,7 +112,6 @@ from hansa.aggregation.secure.session import (
     find_session_members,
 )
 from hansa.aggregation.secure.side_values import get_summed_layout
-from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.schema import ASIDE
 from hansa.core.capabilities import ClientWeights, Requirements, StageFacts, WeightHandling
 from hansa.core.message import Message, encode
@@ -244,7 +243,6 @@ _MAX_ALGORITHM_WEIGHT: Final = 2.0**31
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class SecureSum(SecureSumBase[S]):
     """Secure aggregation with pairwise masks (SecAgg). See :func:`secure_sum`.
@@ -636,7 +634,6 @@ def _get_min_group_size(context: RoundContext, n_groups: int) -> int:
     return 9 * context.quorum // (10 * n_groups)
 
 
-@accepts_spellings_of(SecureSum)
 @records_own_arguments
 def secure_sum(
     max_colluding_fraction: float = 0.2,

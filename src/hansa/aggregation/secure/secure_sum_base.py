@@ -43,7 +43,6 @@ from hansa.aggregation.secure.side_values import (
     locate_statistics,
 )
 from hansa.aggregation.secure.update_encoding import decode_sums, encode_update
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.capabilities import Requirements, StageFacts, WeightHandling
 from hansa.core.extra_tensors import WithExtras
 from hansa.core.message import Message
@@ -129,7 +128,6 @@ class _GroupTotals(NamedTuple):
     norm_inflation: float
 
 
-@accepts_former_spellings
 @dataclass(frozen=True)
 class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
     """Base class of the aggregators that compute a mean by secure aggregation.

@@ -41,7 +41,6 @@ from hansa.aggregation.secure.secure_sum_base import (
     validate_masked,
 )
 from hansa.aggregation.secure.side_values import get_summed_layout
-from hansa.config.aliases import accepts_spellings_of
 from hansa.core.message import Message
 from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast
@@ -383,7 +382,6 @@ def _check_query(me: Party, query: MaskQuery, contributors: Sequence[str]) -> No
             reject(f"'{name}' did not sign this key for this round and model")
 
 
-@accepts_spellings_of(TwoServerSum)
 @records_own_arguments
 def two_server_sum(
     max_colluding_fraction: float = 0.2,

@@ -41,7 +41,6 @@ from hansa.aggregation.secure.secure_sum_base import (
     check_roster,
     encode_weight,
 )
-from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements, StageFacts, WeightHandling
 from hansa.core.message import Message, encode
@@ -234,7 +233,6 @@ class Session:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class VerifiableSum(SecureSumBase[Bounded], Verified):
     """Verifiable secure aggregation with zero-knowledge proofs of each update's norm. See :func:`verifiable_sum`.
@@ -429,7 +427,6 @@ def _reject(me: Party, round: int, reason: str) -> NoReturn:
     raise RunError(f"server message rejected: {reason}", party=me.name, round=round)
 
 
-@accepts_spellings_of(VerifiableSum)
 def verifiable_sum(*, linf_bound: float | None = None) -> Aggregation[Bounded, Mean[Bounded]]:
     """Average the clients' updates by secure aggregation, with zero-knowledge norm proofs and a verifiable sum.
 

@@ -40,7 +40,6 @@ from hansa.analytics.query import (
 from hansa.analytics.row_selection import RowSelection, has_suppressed_value, require_all_columns
 from hansa.analytics.table import Table
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support
 from hansa.core.privacy.threat_model import ThreatModel
@@ -79,7 +78,6 @@ class _Mixture(NamedTuple):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class GaussianMixture(Groupable, Weightable):
     """A Gaussian mixture fitted by EM: each component's weight, mean and covariance.

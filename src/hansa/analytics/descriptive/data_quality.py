@@ -37,7 +37,6 @@ from hansa.analytics.query import (
 from hansa.analytics.row_selection import RowSelection, require_all_columns
 from hansa.analytics.table import Table
 from hansa.analytics.vectors import snap_to_integers
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support
 from hansa.core.query_facts.record import QueryFacts, drop_unset
@@ -50,7 +49,6 @@ _CATEGORIES: Final = (*_FAULTS, "possible")
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class DataQuality(Groupable, Weightable):
     """The counts of missing and out-of-range values in each column.

@@ -62,7 +62,6 @@ from hansa.analytics.query import (
 from hansa.analytics.row_selection import RowSelection, require_all_columns, select_available_cases
 from hansa.analytics.table import Table
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Combinations, Counts, Subset, Support, Variation
 from hansa.core.privacy.threat_model import ThreatModel
@@ -616,7 +615,6 @@ def _correlate_pairs(total: Sums, weight: Array, column_means: Array, bound: flo
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class PrincipalComponents(CrossProducts):
     """Principal component analysis (PCA) of the complete rows: the loadings and explained variance ratios.

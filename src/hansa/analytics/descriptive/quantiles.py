@@ -56,7 +56,6 @@ from hansa.analytics.ranks.order_statistics import compute_linear_ranks
 from hansa.analytics.row_selection import RowSelection, select_available_cases
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import from_sort_keys, to_sort_keys
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel
@@ -90,7 +89,6 @@ _MIN_SIGNAL: Final = 6.5
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Quantiles(Groupable, Weightable):
     """The exact quantiles of the pooled columns.

@@ -32,7 +32,6 @@ from hansa.analytics.wide_sums import (
     join_floats,
     split_floats,
 )
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support, Variation
 from hansa.core.privacy.threat_model import ThreatModel
@@ -48,7 +47,6 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class GroupComparison(Weightable, FactorQuery):
     """A column's count, mean and standard deviation by group, with Welch's t-test for two groups or ANOVA for more.

@@ -47,7 +47,6 @@ from hansa.analytics.query import (
 from hansa.analytics.row_selection import RowSelection, select_available_cases
 from hansa.analytics.table import Table
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
@@ -64,7 +63,6 @@ because the buckets span many orders of magnitude, so that a quantile which is l
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class QuantileSketch(Groupable, Weightable):
     """Approximate quantiles by DDSketch, each within the relative error ``relative_accuracy``.

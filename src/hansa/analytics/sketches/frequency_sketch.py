@@ -44,7 +44,6 @@ from hansa.analytics.sketches.heavy_hitters import (
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import KINDS
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
@@ -70,7 +69,6 @@ _MAX_PREFIXES: Final = 1024
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class FrequencySketch(Groupable, Weightable):
     """Heavy hitters by Count Sketch: the values that occur in at least ``min_count`` rows, most frequent first, in two rounds.

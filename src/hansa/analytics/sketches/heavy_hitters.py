@@ -52,7 +52,6 @@ from hansa.analytics.row_selection import AnswerColumns, RowFilter, RowSelection
 from hansa.analytics.table import Table
 from hansa.analytics.value_keys import KINDS, TEXT, encode_text, encode_values, format_key
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Counts, Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel
@@ -131,7 +130,6 @@ def count_indices(table: Table, indices: Array, weights: Array, size: int) -> Su
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class HeavyHitters(Groupable, Weightable):
     """A frequency table, or heavy hitters: the values that occur in at least ``min_count`` rows, most frequent first.

@@ -24,7 +24,6 @@ from statistics import NormalDist
 from typing import ClassVar, Final, Self, final
 
 from hansa.attacks.poisoning.attack import Attack, Insight, Need, Scenario
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.tensor import Array
 
 FALLBACK_Z: Final = 1.5
@@ -32,7 +31,6 @@ FALLBACK_Z: Final = 1.5
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class ALIE(Attack):
     """A Little Is Enough: all corrupt parties send the coordinate-wise mean minus z standard deviations.

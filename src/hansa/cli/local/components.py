@@ -12,7 +12,6 @@ from typing import Any, Final, final
 
 from hansa.config import catalog, registry, schema
 from hansa.config.settings import REQUIRED, settings
-from hansa.config.spellings import renames_of
 from hansa.config.stability import Evidence, find_evidence
 from hansa.errors import ConfigError
 
@@ -60,11 +59,6 @@ class Component:
     position: int
 
     @property
-    def canonical_name(self) -> str:
-        """The spelling that digests and JSON output use."""
-        return registry.canonical_name(self.kind, self.name)
-
-    @property
     def package(self) -> str:
         """The top-level package that provides it."""
         return self.location.partition(":")[0].partition(".")[0]
@@ -94,10 +88,9 @@ class Component:
             return Details(" ".join(f"not available: {reason}".split()))
 
     def to_json(self) -> dict[str, Any]:
-        """Return the ``--json`` object. ``name`` and ``default`` keep the canonical spelling, which programs compare with."""
+        """Return the ``--json`` object."""
         described = {
-            "name": self.canonical_name,
-            "standard_name": self.name,
+            "name": self.name,
             "kind": self.kind,
             "family": self.family,
             "maturity": self.evidence.maturity if self.evidence else None,
@@ -151,18 +144,15 @@ def _module_docstring(entry: Any) -> str:
 
 
 def _describe_settings(entry: Any) -> tuple[dict[str, Any], ...]:
-    """Return an entry's settings, each with its name and default in the former and in the standard spelling."""
-    renames = renames_of(entry)
+    """Return an entry's settings, each with its name and default."""
     rows = []
     for setting in settings(entry):
         default = None if setting.default is REQUIRED else setting.default
         rows.append(
             {
-                "name": renames.former(setting.name),
-                "standard_name": renames.standard(setting.name),
+                "name": setting.name,
                 "required": setting.default is REQUIRED,
-                "default": _expand(renames.former_value(setting.name, default), standard=False),
-                "standard_default": _expand(renames.standard_value(setting.name, default), standard=True),
+                "default": _expand(default),
                 "about": setting.about,
             }
         )
@@ -170,28 +160,16 @@ def _describe_settings(entry: Any) -> tuple[dict[str, Any], ...]:
     return tuple(rows)
 
 
-def _expand(value: Any, *, standard: bool) -> Any:
+def _expand(value: Any) -> Any:
     """Return a default as plain data with its nested defaults; a component with only default settings is just its name."""
     if not is_dataclass(value) or isinstance(value, type):
         return schema.write(value)
 
     # A registered component is written as a table with its name and the settings that differ from their defaults.
     name = schema.type_name(type(value))
-    if name is not None:
-        has_only_defaults = list(schema.write(value)) == ["name"]
-        if standard:
-            name = schema.display_name(type(value))
-        if has_only_defaults:
-            return name
+    if name is not None and list(schema.write(value)) == ["name"]:
+        return name
 
-    renames = renames_of(type(value))
-    spell_key = renames.standard if standard else renames.former
-    spell_value = renames.standard_value if standard else renames.former_value
-    nested = {}
-    for field in fields(value):
-        if field.init:
-            default = spell_value(field.name, getattr(value, field.name))
-            nested[spell_key(field.name)] = _expand(default, standard=standard)
-
+    nested = {field.name: _expand(getattr(value, field.name)) for field in fields(value) if field.init}
     table = {"name": name} if name else {}
     return table | {key: default for key, default in nested.items() if default is not None}

@@ -144,8 +144,8 @@ def _list_all(kinds: Iterable[str]) -> list[Component]:
 
 
 def _has_name(component: Component, name: str) -> bool:
-    """Return whether a name is one of the component's spellings, ignoring case and punctuation."""
-    return _normalize(name) in (_normalize(component.name), _normalize(component.canonical_name))
+    """Return whether a name is the component's, ignoring case and punctuation."""
+    return _normalize(name) == _normalize(component.name)
 
 
 def _print_mentions(term: str, matches: Sequence[Component]) -> None:
@@ -187,7 +187,7 @@ def _search(term: str, components: Sequence[Component]) -> list[Component]:
     ranked = []
     for component in components:
         details = component.details
-        heading = f"{component.name} {component.canonical_name} {component.family} {component.summary}"
+        heading = f"{component.name} {component.family} {component.summary}"
         for rank, text in enumerate((heading, details.docstring, details.module_docstring)):
             if pattern.search(text.lower()):
                 ranked.append((rank, component))
@@ -258,8 +258,8 @@ def _format_setting(setting: dict[str, Any]) -> str:
     """Return a setting as a plan writes it. A required one has no value, and one that is unset by default reads ``off``."""
     from hansa.plan import inline
 
-    name = setting["standard_name"]
-    default = setting["standard_default"]
+    name = setting["name"]
+    default = setting["default"]
     if setting["required"]:
         return str(name)
     if default is None:

@@ -25,7 +25,7 @@ def render_settings(settings: NodeSettings) -> Markup:
     rows = list(_list_settings(settings.policy))
     chosen = [row for row in rows if row not in defaults or row[0] in ("approval", "min_rows")]
 
-    rules = [schema.write(rule, spelling="standard") for rule in settings.policy.rules]
+    rules = [schema.write(rule) for rule in settings.policy.rules]
     return render(
         "console/operations/own_settings.html",
         datasets={name: _describe_dataset(settings, name) for name in settings.data},
@@ -63,7 +63,7 @@ def _describe_dataset(settings: NodeSettings, name: str) -> list[tuple[str, str]
 
 def _list_settings(policy: Policy) -> Iterator[tuple[str, str, str]]:
     """Yield the name, the value as TOML and the meaning of each setting."""
-    values: Mapping[str, Any] = schema.write(policy, True, spelling="standard")
+    values: Mapping[str, Any] = schema.write(policy, True)
     for name in list_declarations(Policy):
         yield name, inline(values[name]), parse_descriptions(Policy)[name]
     for name in list_declarations(DisclosureRules):

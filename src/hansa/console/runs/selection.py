@@ -8,12 +8,11 @@ from __future__ import annotations
 import operator
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, final
 
 from hansa.artifacts.strict_json import finite
-from hansa.config import spellings
 from hansa.console.run_rows import RunRow
 from hansa.core.assessment import DIFFERENCE_METRICS
 from hansa.core.metric_names import MetricName, get_split
@@ -162,22 +161,12 @@ def _find_column(rows: Sequence[RunRow], name: str) -> str:
         return keys[name]
 
     candidates = sorted(setting for setting in settings if setting.endswith(f".{name}"))
-    if not candidates:
-        candidates = _find_renamed(settings, name)
 
     if len(candidates) > 1:
         raise ConfigError(f"{name!r} is ambiguous; write {' or '.join(candidates[:5])}")
     if not candidates:
         raise ConfigError(f"no run has a metric or setting {name!r}; {nearest(name, keys)}")
     return f"setting:{candidates[0]}"
-
-
-def _find_renamed(settings: Iterable[str], name: str) -> list[str]:
-    """Return the settings that ``name`` denotes in a former spelling, as a saved link to the table may have it."""
-    parent, dot, last_part = name.rpartition(".")
-    candidates = {parent + dot + renames.standard(last_part) for renames in spellings.COMPONENTS.values()}
-    endings = tuple(f".{candidate}" for candidate in candidates)
-    return sorted(setting for setting in settings if f".{setting}".endswith(endings))
 
 
 def _satisfies(row: RunRow, condition: _Condition) -> bool:

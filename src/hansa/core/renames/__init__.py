@@ -1,1 +1,1 @@
-"""Helpers of :mod:`hansa.config.aliases`."""
+"""The names of the columns of an answer."""

@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from hansa.config.aliases import accepts_spellings_of
 from hansa.core.study import Study
 from hansa.data import codebook as codebooks
 from hansa.data.option_values import Names, parse_flag, parse_list, parse_mapping, parse_number
@@ -156,7 +155,7 @@ def takes_table_options[Function: Callable[..., Any]](source: Function) -> Funct
     )
     source.__annotations__ = {**parse_table_options.__annotations__, **source.__annotations__, "return": "Dataset"}
 
-    return accepts_spellings_of(TableOptions)(source)
+    return source
 
 
 def _parse_column(option: str, value: object) -> str:

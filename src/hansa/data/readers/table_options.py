@@ -7,9 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple, final
 
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.schema import ASIDE
-from hansa.config.spellings import renames_of
 from hansa.core.study import Definition, Study
 from hansa.core.table.table import LinkedTable
 from hansa.data.codebook import CodebookEntry
@@ -49,7 +47,6 @@ class Linkable(ABC):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class TableOptions:
     """The parsed options of the ``csv:`` and ``parquet:`` sources, which define how a table becomes a dataset.
@@ -115,10 +112,6 @@ class TableOptions:
     encoded: frozenset[str] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        renames = renames_of(TableOptions)
-        for option in renames.values:
-            object.__setattr__(self, option, renames.standard_value(option, getattr(self, option)))
-
         object.__setattr__(self, "encoded", frozenset(self.encode))  # a wide table has too many names to scan
 
         if self.person and self.person not in self.drop:

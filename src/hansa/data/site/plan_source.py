@@ -30,10 +30,6 @@ _DEFAULTS_BY_SCHEME: Final[Mapping[str, Mapping[str, Any]]] = {
     "text": {**RECIPES["text"], "task": "auto", "text": "text", "label": "label", "messages": "messages"},
     "hf": {"y": "label"},
 }
-_SYNONYMS: Final = {
-    "missing": {"refuse": "error"},
-    "task": {"classes": "classification", "real": "regression"},
-}
 
 
 def list_differences(stated: StatedSource, options: Mapping[str, Any], own: Address) -> dict[str, Any]:
@@ -98,7 +94,6 @@ def is_same(option: str, stated: Any, own: Any) -> bool:
 
 def _normalize(option: str, value: Any) -> list[str | float]:
     text = format_value(value)
-    text = _SYNONYMS.get(option, {}).get(text, text)
     if option == "size":
         text = text.replace("x", ",")
     if option in USES["csv"] or text in ("True", "False"):  # the case of a table's columns does not matter

@@ -86,6 +86,7 @@ from hansa.deployment.wire.reasons import (
 )
 from hansa.deployment.wire.releases import Hold
 from hansa.errors import ConfigError, HansaError, PolicyRefused
+from hansa.plan.resolved import shorten
 from hansa.privacy.statement import Statement
 
 READING_NOTICE: Final = 20.0
@@ -267,9 +268,15 @@ class Offers:
             facts = collect_facts(self._name, run, self._runs, self._settings(), self._budgets)
             if described.driver:
                 facts = structs.replace(facts, coordinator_key=self._examiner.read_coordinator_key(offer))
-            related_plan = self._runs.offer(facts.related.run).plan if facts.related else ""
+            related = self._runs.described(facts.related.run) if facts.related else None
+            related_plan = shorten(related.plan) if related else ""
             pending = dataclasses.replace(
-                pending, privacy=cost, before=related_plan, statement=described.statement, facts=facts
+                pending,
+                plan=shorten(described.plan),
+                privacy=cost,
+                before=related_plan,
+                statement=described.statement,
+                facts=facts,
             )
 
         if self._policy_for(offer).approvers:

@@ -10,22 +10,17 @@ a dealer then keeps that encryption too.
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, Final, NamedTuple
 
 from hansa.config.maturity import describe_unpublished, exempt_okamoto_uchiyama
-from hansa.config.respell import to_canonical
 from hansa.config.toml import tables_of
 from hansa.core.privacy.construction import ENCRYPTED_TRIPLES, OKAMOTO_UCHIYAMA, SECUREBOOST, Construction
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError
 from hansa.plan import to_toml
 
-_SETTING: Final = "published_only"
-"""The canonical spelling of ``published_constructions_only``."""
-_ECDH: Final = "multiplication"
-"""The canonical spelling of the PSI method ``"ecdh"``."""
+_SETTING: Final = "published_constructions_only"
 
 
 class Variant(NamedTuple):
@@ -48,7 +43,7 @@ async def find_published_variant(
     if not describe_unpublished(_list_constructions(plan), parties):
         return None
 
-    table = dict(to_canonical(tomllib.loads(text)))
+    table = tables_of(text)
     if _SETTING in table:
         return None
 
@@ -76,14 +71,14 @@ async def find_okamoto_uchiyama_variant(
     if not (may_choose_scheme or ENCRYPTED_TRIPLES in constructions) or is_admitted(plan):
         return None
 
-    table = to_canonical(tomllib.loads(text))
+    table = tables_of(text)
     if _SETTING in table:
         return None
 
     protocol = _as_table(table["protocol"])
     if may_choose_scheme:
         protocol["scheme"] = "okamoto-uchiyama"
-    protocol["align"] = {"method": _ECDH, **_as_table(protocol.get("align", {}))}
+    protocol["align"] = {"method": "ecdh", **_as_table(protocol.get("align", {}))}
 
     variant_text = to_toml({**table, "protocol": protocol})
     variant = Variant(variant_text, await describe(variant_text))

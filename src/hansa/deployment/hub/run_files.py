@@ -75,9 +75,8 @@ def write_run(
 
     folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
 
-    # The caller may run an older release, which needs the canonical spelling. The files need no sync, because they
-    # last only for one fetch.
-    files = RunFolder(folder, spelling="canonical", sync=False)
+    # The files need no sync, because they last only for one fetch.
+    files = RunFolder(folder, sync=False)
     result = _load_result(record, spool)
     if result.answer and not with_answer:
         record = replace(record, result=None)

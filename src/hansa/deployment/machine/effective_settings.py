@@ -16,11 +16,10 @@ import tomlkit
 from hansa.config import schema, units
 from hansa.config.connection_strings import redact
 from hansa.config.source_strings import Source
-from hansa.config.spellings import renames_of
 from hansa.config.toml import inline, read_toml_text
 from hansa.data.site.binding import Binding
 from hansa.deployment.guard.policy.table import Policy
-from hansa.deployment.machine.settings import find_overrides, load_hub, load_node
+from hansa.deployment.machine.settings import find_overrides, load_hub, load_node, read_tables
 from hansa.deployment.process.address import Address, TunnelUrl
 from hansa.errors import ConfigError, hide_url_secrets
 
@@ -50,7 +49,7 @@ class EffectiveSettings:
 
         settings = load_hub(self.file) if is_hub else load_node(self.file)
         self.origins = find_overrides(type(settings), self.file)
-        self._document = self._make_table(settings, tomllib.loads(read_toml_text(self.file)), "")
+        self._document = self._make_table(settings, read_tables(read_toml_text(self.file)), "")
 
     @property
     def values(self) -> dict[str, Any]:
@@ -67,8 +66,6 @@ class EffectiveSettings:
     def _make_table(self, settings: Any, written: Mapping[str, Any], prefix: str) -> dict[str, Any]:
         """Return the TOML items of a dataclass of settings, given its table in the file and the start of their paths."""
         kind: type = type(settings)
-        renames = renames_of(kind)
-        written = {renames.standard(name): value for name, value in written.items()}
 
         values: dict[str, Any] = {}
         tables: dict[str, Any] = {}
@@ -76,7 +73,7 @@ class EffectiveSettings:
             values["defaults"] = self._make_item(settings.edition, "policy.defaults", "defaults" in written)
 
         for field in schema.list_setting_fields(kind):
-            name = renames.standard(field.name)
+            name = field.name
             path = prefix + name
             value = getattr(settings, field.name)
             plain = write_setting(schema.resolve_hints(kind)[field.name], value)
@@ -126,7 +123,7 @@ def write_setting(hint: Any, value: Any) -> Any:
         return str(value)
     if value is None and any(isinstance(marker, schema.Text) for marker in get_args(hint)):
         return ""  # the spelling of no address
-    return schema.write(value, spelling="standard")
+    return schema.write(value)
 
 
 def _mask(settings: Any, path: str, value: Any) -> Any:

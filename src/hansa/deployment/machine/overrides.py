@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any, Final
 
-from hansa.config.spellings import renames_of
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.transport.settings import Tunnel
 
@@ -37,17 +36,14 @@ NODE_VARIABLES: Final = {
 """The same for a node."""
 
 
-def apply_overrides(document: dict[str, Any], kind: type[Any], variables: Mapping[str, str]) -> None:
+def apply_overrides(document: dict[str, Any], variables: Mapping[str, str]) -> None:
     """Write the values of variables into a parsed settings file, before it is validated.
 
     Args:
         document: the file's tables.
-        kind: the class of its settings.
         variables: the names of variables that are set, by the dotted path of their setting.
     """
     for path, variable in variables.items():
-        document.pop(renames_of(kind).former(path), None)
-
         table_name, _, key = path.rpartition(".")
         table = document.setdefault(table_name, {}) if table_name else document
         if isinstance(table, dict):  # the validation reports anything else

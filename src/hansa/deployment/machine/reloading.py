@@ -12,12 +12,11 @@ import contextlib
 import hashlib
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Final, final
 
 from hansa.config.source_variables import list_variables
-from hansa.config.spellings import list_standard_fields
 from hansa.config.toml import read_toml_text
 from hansa.core.platforms import read_file_version
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, find_overrides, parse
@@ -124,7 +123,7 @@ class SettingsReloader[S: (HubSettings, NodeSettings)]:
     def _merge(self, loaded: S) -> tuple[S, list[str]]:
         """Return the settings with the reloadable tables of ``loaded``, and the names of its other changes."""
         start: S = self._at_start
-        names = list_standard_fields(loaded)
+        names = [item.name for item in fields(loaded)]
 
         tables = {name: getattr(loaded, name) for name in names if name in RELOADED}
         deferred = [name for name in names if name not in tables and getattr(loaded, name) != getattr(start, name)]

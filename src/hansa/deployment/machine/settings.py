@@ -18,10 +18,7 @@ from typing import Annotated, Any, Final, Literal, final, get_args, get_origin
 from urllib.parse import urlsplit
 
 from hansa.config import schema
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.programs import Program
-from hansa.config.respell import to_standard
-from hansa.config.spellings import renames_of
 from hansa.config.toml import Lines, describe_error, read_toml_text
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.proxies import parse_proxy
@@ -53,6 +50,7 @@ from hansa.deployment.transport.settings import HubAddress, OptionalHubAddress, 
 from hansa.deployment.wire.catalogue import MAX_DATASETS
 from hansa.deployment.worker.data.binding import resolve_paths
 from hansa.errors import ConfigError
+from hansa.migrations.settings_files import upgrade_machine_settings
 from hansa.monitoring.spans import traces_address
 
 
@@ -97,7 +95,6 @@ def _check_advertised(listen: Address | None, address: Address | TunnelUrl | Non
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class NodeLimits:
     """The ``[limits]`` table of a node: the resources that runs may use.
@@ -151,7 +148,6 @@ class NodeLimits:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class NodeSettings:
     """A node's configuration, ``node.toml``.
@@ -217,7 +213,6 @@ class NodeSettings:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Lifetimes:
     """The ``[certificates]`` table of a hub: certificate lifetimes, in seconds.
@@ -261,7 +256,6 @@ class Lifetimes:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class HubLimits:
     """The ``[limits]`` table of a hub.
@@ -330,7 +324,6 @@ class HubLimits:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Store:
     """The ``[store]`` table of a hub.
@@ -367,7 +360,6 @@ class Attestation:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class HubSettings:
     """A hub's configuration, ``hub.toml``.
@@ -537,6 +529,15 @@ def find_overrides(kind: type[Any], file: Path) -> dict[str, str]:
     return {setting: variable for setting, variable in variables.items() if os.environ.get(variable)}
 
 
+def read_tables(text: str) -> dict[str, Any]:
+    """Return the tables of ``hub.toml`` or ``node.toml``, without validating them.
+
+    Raises:
+        tomllib.TOMLDecodeError: the text is not TOML.
+    """
+    return upgrade_machine_settings(tomllib.loads(text))
+
+
 def parse[Kind](kind: type[Kind], text: str, path: Path, *, will_join: bool = False) -> Kind:
     """Parse settings from TOML ``text``. ``path`` anchors relative paths and appears in error messages.
 
@@ -545,12 +546,12 @@ def parse[Kind](kind: type[Kind], text: str, path: Path, *, will_join: bool = Fa
     With ``will_join``, a file outside a node's home has the defaults that it would get if a node joined with it now.
     """
     try:
-        table = tomllib.loads(text)
+        table = read_tables(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: {describe_error(text, error)}") from None
 
     overrides = find_overrides(kind, path)
-    apply_overrides(table, kind, overrides)
+    apply_overrides(table, overrides)
 
     lines = Lines.of(text, path.name)
     errors: list[tuple[int, str]] = []
@@ -571,9 +572,6 @@ def parse[Kind](kind: type[Kind], text: str, path: Path, *, will_join: bool = Fa
                 line_prefix = f"the variable {variable}: "
             table_prefix = f"[{place}] " if place else ""
             errors.append((line, line_prefix + table_prefix + message))
-
-    if isinstance(table.get("policy"), Mapping):
-        table["policy"] = to_standard(table["policy"], file="policy")  # the policy's modules know no former spelling
 
     _check_names(table, note)  # It must come first, because it removes misplaced settings from the policy's rules.
     policy = table.get("policy", {})
@@ -600,16 +598,15 @@ def parse[Kind](kind: type[Kind], text: str, path: Path, *, will_join: bool = Fa
 
 def _find_tables_with(kind: Any, key: str, place: str = "") -> Iterator[str]:
     """Yield the name of each table that has the setting ``key``, among the table ``kind`` at ``place`` and those in it."""
-    renames = renames_of(kind)
     for setting in schema.list_setting_fields(kind):
-        if setting.name == renames.former(key):
+        if setting.name == key:
             if place:
                 yield f"[{place}]"
             elif setting.default is not MISSING:  # the file's tables have no plain default
                 yield "the top of the file (before the first table)"
 
         hint = schema.resolve_hints(kind)[setting.name]
-        path = f"{place}.{renames.standard(setting.name)}".removeprefix(".")
+        path = f"{place}.{setting.name}".removeprefix(".")
         if get_origin(hint) is Mapping:
             path += ".NAME"
         elif get_origin(hint) not in (None, UnionType):  # a list, or a value that is parsed from a string

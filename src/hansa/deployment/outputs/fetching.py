@@ -9,7 +9,6 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from hansa.artifacts import result_table, saved_run
-from hansa.config.toml import respell_text
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.patterns.skipped_rounds import UNTRAINED
@@ -72,9 +71,6 @@ def fetch(
             page = render_report(saved_run.read_run(staging))
             (staging / "report.html").write_bytes(page.encode())
             names = sorted([*names, "report.html"])
-
-        if "plan.toml" in names:
-            _respell_plan(staging / "plan.toml")
 
         names += _write_local_results(staging, names, local_params, tables, unshared)
 
@@ -154,9 +150,3 @@ def _write_answer(folder: Path, exports: bool) -> list[str]:
     if exports:
         names += [path.relative_to(folder).as_posix() for path in write_answer_files(folder)]
     return names
-
-
-def _respell_plan(file: Path) -> None:
-    """Rewrite a fetched plan for its reader; a hub sends the canonical spelling, which every release reads."""
-    canonical = file.read_text(encoding="utf-8", errors="surrogateescape")
-    file.write_text(respell_text(canonical, "standard"), encoding="utf-8", errors="surrogateescape", newline="")

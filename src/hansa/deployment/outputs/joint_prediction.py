@@ -10,7 +10,6 @@ from typing import Final
 from hansa import plan as plans
 from hansa.artifacts.plan_text import apply_overrides
 from hansa.artifacts.run_files import read_text
-from hansa.config.respell import to_canonical
 from hansa.config.toml import tables_of
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.outputs import fetching
@@ -19,6 +18,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.results import RoleResult
 from hansa.errors import ConfigError
 from hansa.plan.prediction import derive_prediction_plan
+from hansa.plan.resolved import omit_defaults
 
 MODEL_PART: Final = "model part"
 _SERVICE_DAYS: Final = 90
@@ -70,7 +70,7 @@ def build_request(
     with TemporaryDirectory(prefix="hansa-") as scratch:
         folder = Path(scratch, "run")
         fetching.fetch(credentials, training.run, folder, model=False)
-        training_plan = to_canonical(tables_of(read_text(folder / "plan.toml")))
+        training_plan = omit_defaults(tables_of(read_text(folder / "plan.toml")))
 
     plan = derive_prediction_plan(training_plan, training.name, training.run, serve=serve)
     sets_idle = any(override.startswith("protocol.idle") for override in overrides)

@@ -28,6 +28,7 @@ from hansa.deployment.worker.missing_packages import explain_missing_package
 from hansa.deployment.worker.readable_sources import explain_unreadable_sources
 from hansa.deployment.worker.result import name_result
 from hansa.errors import HansaError
+from hansa.plan.plan import format_resolved
 from hansa.plan.stated_source import find_stated_source
 from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.statement import disclosed, statement
@@ -55,7 +56,7 @@ def describe(text: str, code: Collection[str] = ()) -> Described | Unusable:
             waits_for = get_protocol_facts(plan.protocol).waits_for
             privacy_statement = statement(plan)
             payload = find_payload(roles)
-            canonical = plan.to_toml()
+            resolved_text = format_resolved(plan)
             stated_source = find_stated_source(plan)
             unreadable_sources = explain_unreadable_sources(plan)
             codebook.read(plan.codebook)  # raises if the codebook is invalid
@@ -66,7 +67,7 @@ def describe(text: str, code: Collection[str] = ()) -> Described | Unusable:
 
     devices = list_anonymous_roles(roles)  # they are not parties of a federation
     return Described(
-        plan=canonical,
+        plan=resolved_text,
         name=plan.name,
         summary=summary,
         roles={name: _summarize_role(role, devices) for name, role in roles.items() if name not in devices},

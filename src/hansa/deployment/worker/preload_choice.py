@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, final
 
-from hansa.config import registry
 from hansa.config.built_in_entries import COMPONENTS, QUERIES, Group
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.deployment.wire.worker_messages import Described
@@ -52,7 +51,7 @@ def list_preloads(summary: PlanSummary) -> list[str]:
     if summary.queries:
         paths += _FOR_QUERIES
 
-    learner = registry.standard_name("learners", summary.learner)
+    learner = summary.learner
     if learner in _LEARNERS:
         paths.append(_LEARNERS[learner])
     return paths
@@ -60,5 +59,4 @@ def list_preloads(summary: PlanSummary) -> list[str]:
 
 def _find_paths(group: Group, names: list[str]) -> list[str]:
     """Return the import paths of those components that are built in."""
-    standard_names = [registry.standard_name(group, name) for name in names]
-    return [COMPONENTS[group][name].path for name in standard_names if name in COMPONENTS[group]]
+    return [COMPONENTS[group][name].path for name in names if name in COMPONENTS[group]]

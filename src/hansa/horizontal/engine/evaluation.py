@@ -12,7 +12,6 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.assessment import Assessment
 from hansa.core.capabilities import Requirements
@@ -69,7 +68,6 @@ MAX_FEATURE_SCALE: Final = 20.0
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Evaluation(RecordsSettings):
     """The evaluation schedule. An enabled evaluation always runs after the last round too.

@@ -14,9 +14,7 @@ from typing import Final, Literal, final, get_args
 import numpy as np
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.spellings import get_standard_value, renames_of
 from hansa.core.capabilities import Feature, Requirements
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, SupportsPredict, uses_dp_sgd
@@ -36,10 +34,10 @@ from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.evaluation.metric_checks import check_metrics
 from hansa.learners.metrics import WITHHELD, Metric, direction, own_metrics, split_count, values
 
-StandardBaseline = Literal["global", "finetuned", "prior", "local", "knn_per"]
-Baseline = Literal["common", "tuned", "prior", "local", "neighbours"]
-"""The labels of the baselines in metrics and random keys, which the setting ``models`` accepts too."""
-DEFAULT_BASELINES: Final[tuple[Baseline, ...]] = ("common", "tuned", "prior", "local")
+Baseline = Literal["global", "finetuned", "prior", "local", "knn_per"]
+DEFAULT_BASELINES: Final[tuple[Baseline, ...]] = ("global", "finetuned", "prior", "local")
+_LABELS: Final = {"global": "common", "finetuned": "tuned", "knn_per": "neighbours"}
+"""The labels in metrics and random keys of the baselines that do not go by their names there."""
 _WARM_START: Final = "hansa warm start"
 """The entry of an evaluation task's ``shared`` that holds the run's initial model."""
 _ADDITIVE_START: Final = "hansa additive start"
@@ -51,7 +49,6 @@ _PRIOR_STRENGTHS: Final = (1.0, 10.0, 100.0)
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class PersonalizationBaselines(RecordsSettings):
     """The baseline models that each client evaluates alongside the protocol's model.
@@ -84,7 +81,7 @@ class PersonalizationBaselines(RecordsSettings):
         ConfigError: a value is out of its range.
     """
 
-    models: tuple[StandardBaseline | Baseline, ...] = DEFAULT_BASELINES
+    models: tuple[Baseline, ...] = DEFAULT_BASELINES
     finetune_epochs: int = 1
     finetune_lr_scale: float = 0.2
     local_epochs: int = 30
@@ -93,7 +90,7 @@ class PersonalizationBaselines(RecordsSettings):
     def __post_init__(self) -> None:
         coerce_fields(self)
         for name in list_baselines(self):
-            validation.choice("PersonalizationBaselines.models", name, get_args(StandardBaseline))
+            validation.choice("PersonalizationBaselines.models", name, get_args(Baseline))
 
         validation.count("PersonalizationBaselines.finetune_epochs", self.finetune_epochs)
         validation.positive("PersonalizationBaselines.finetune_lr_scale", self.finetune_lr_scale)
@@ -130,8 +127,8 @@ class PersonalizationBaselines(RecordsSettings):
         )
 
     @property
-    def baselines(self) -> tuple[Baseline, ...]:
-        """The models by the prefixes of their metrics, whichever spelling they were given in."""
+    def baselines(self) -> tuple[str, ...]:
+        """The models by the prefixes of their metrics."""
         return tuple(map(get_label, list_baselines(self)))
 
     @property
@@ -161,8 +158,8 @@ def restrict_to_trees(comparison: PersonalizationBaselines) -> PersonalizationBa
     Raises:
         ConfigError: it asks for a model or has a setting that trees lack.
     """
-    if comparison.baselines == DEFAULT_BASELINES:
-        comparison = replace(comparison, models=("common", "local"))
+    if comparison.models == DEFAULT_BASELINES:
+        comparison = replace(comparison, models=("global", "local"))
 
     for name in list_baselines(comparison):
         if name not in ("global", "local"):
@@ -175,15 +172,14 @@ def restrict_to_trees(comparison: PersonalizationBaselines) -> PersonalizationBa
     return comparison
 
 
-def list_baselines(comparison: PersonalizationBaselines | None) -> tuple[StandardBaseline, ...]:
-    """Return the chosen baselines by their standard names."""
-    return () if comparison is None else tuple(get_standard_value(comparison, "models"))
+def list_baselines(comparison: PersonalizationBaselines | None) -> tuple[Baseline, ...]:
+    """Return the chosen baselines."""
+    return () if comparison is None else comparison.models
 
 
-def get_label(name: StandardBaseline) -> Baseline:
-    """Return a baseline's label in metrics and random keys. Stored runs depend on it, so it follows no rename."""
-    label: Baseline = renames_of(PersonalizationBaselines).former_value("models", name)
-    return label
+def get_label(name: Baseline) -> str:
+    """Return a baseline's label in metrics and random keys."""
+    return _LABELS.get(name, name)
 
 
 def share_warm_start(comparison: PersonalizationBaselines | None, learner: Learner, me: Party) -> dict[str, Tensor]:
@@ -234,7 +230,7 @@ async def evaluate_baselines(
 
 
 async def _build_baseline(
-    name: StandardBaseline, comparison: PersonalizationBaselines, learner: Learner, me: Party, task: EvaluateTask
+    name: Baseline, comparison: PersonalizationBaselines, learner: Learner, me: Party, task: EvaluateTask
 ) -> Params:
     """Return the model of a baseline other than ``knn_per``."""
     round, params = task.round, task.params
@@ -321,7 +317,7 @@ def compute_win_rates(
     metric = candidates[0]
     sign = -1.0 if direction(metric, metric_defs) == "smaller" else 1.0
 
-    prefixes = [f"{get_label(name)}_" for name in get_args(StandardBaseline) if name != "global"]
+    prefixes = [f"{get_label(name)}_" for name in get_args(Baseline) if name != "global"]
     fractions: dict[str, float] = {}
     for prefix in ("", *prefixes):
         key = f"{prefix}{metric}"

@@ -33,7 +33,7 @@ from hansa.aggregation.attribution import MAX_AUTO_PARTIES, Attribution
 from hansa.aggregation.compression.downlink import Broadcast
 from hansa.aggregation.robust import Rule
 from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement
-from hansa.config.schema import ASIDE, ONCE_REQUIRED
+from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import (
     TRAINING_OPTIONS,
@@ -151,8 +151,8 @@ class Synchronous(ValuesClients):
         allowance: the privacy budget. It is set from the plan's budget and never appears here in a plan file.
     """
 
-    rounds: int = field(default=30, metadata={ONCE_REQUIRED: True})
-    cohort: int = field(default_factory=PartyShare, metadata={ONCE_REQUIRED: True})
+    rounds: int = 30
+    cohort: int = field(default_factory=PartyShare)
     sampling: Sampling = field(default_factory=Uniform)
     over_selection: float = 1.0
     deadline: float = 600.0

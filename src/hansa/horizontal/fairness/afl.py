@@ -21,7 +21,6 @@ from hansa.algorithms import (
     ThreatModel,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.horizontal.fairness.tilted_average import make_tilted_average
 
 THREAT_MODEL: Final = ThreatModel(
@@ -35,7 +34,6 @@ _CUMULATIVE_LOSS: Final = "losses"
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class AFL(Synchronous):
     """AFL: minimize ``sum(lambda_i * F_i)`` over the model while maximizing it over the mixture weights ``lambda``.

@@ -29,8 +29,7 @@ from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import is_noisy, require_linear
 from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
-from hansa.config.schema import ASIDE, ONCE_REQUIRED
+from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import TRAINING_OPTIONS, Requirements
 from hansa.core.examples import has_index_names
@@ -220,7 +219,6 @@ _LOSS_TASKS: Final[Mapping[str, tuple[type[Message], ...]]] = {"cox": (RiskTask,
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FederatedGBDT(ValuesClients):
     """Gradient-boosted decision trees (GBDT), grown from gradient histograms aggregated over the clients.
@@ -298,7 +296,7 @@ class FederatedGBDT(ValuesClients):
     sums = True
     reads_float64: ClassVar[bool] = True
 
-    rounds: int = field(default=100, metadata={ONCE_REQUIRED: True})
+    rounds: int = 100
     bagging: bool = False
     cyclic: bool = False
     record_level_dp: RecordLevelDP | None = None

@@ -23,7 +23,6 @@ from hansa.aggregation import Contribution, mean
 from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
-from hansa.config.schema import ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import TRAINING_OPTIONS, ClientWeights, Requirements, get_stage_facts, list_run_notes
 from hansa.core.frozen_tensors import FrozenTensors
@@ -124,7 +123,7 @@ class Hierarchical(Protocol):
         evaluation, stop: as in :class:`~hansa.horizontal.engine.server.Synchronous`, in server rounds.
     """
 
-    rounds: int = field(default=30, metadata={ONCE_REQUIRED: True})
+    rounds: int = 30
     edges: int | tuple[int, ...] | Mapping[str, tuple[str, ...]]
     cohort: int | None = None
     edge_rounds: int | tuple[int, ...] = 1

@@ -25,14 +25,12 @@ from hansa.algorithms import (
     fedavg_step,
     match_tensors,
 )
-from hansa.config.aliases import accepts_former_spellings
 from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class RoLoRA(Synchronous):
     """RoLoRA: odd rounds train ``B`` and even rounds ``A``; other tensors, such as a classifier, train in every round.

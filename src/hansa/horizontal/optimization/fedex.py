@@ -39,7 +39,6 @@ from hansa.algorithms import (
     apply_mean_update,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Metrics
 from hansa.core.protocol import Aggregation, Role
 from hansa.core.rng import Key
@@ -78,7 +77,6 @@ class Setting:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedEx(Synchronous):
     """FedEx: each client samples a hyperparameter configuration, trains with it and reports its validation loss ratio.

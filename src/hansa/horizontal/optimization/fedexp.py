@@ -23,7 +23,6 @@ from hansa.algorithms import (
     Update,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -36,7 +35,6 @@ _RATE = "server_learning_rate"
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedExP(Synchronous):
     """FedExP: FedAvg with a server learning rate that grows with the disagreement between client updates.

@@ -29,7 +29,6 @@ from hansa.algorithms import (
     fedavg_step,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 
 THREAT_MODEL: Final = ThreatModel(
     extends="hansa.horizontal.engine.server",
@@ -49,7 +48,6 @@ _MIN_ALPHA: Final = 0.01
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class APFL(Synchronous):
     """APFL: each client mixes a local model ``v`` with the global ``w``: ``u = alpha * v + (1 - alpha) * w``.

@@ -26,7 +26,6 @@ from hansa.algorithms import (
     fedavg_step,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 
 THREAT_MODEL: Final = ThreatModel(
     extends="hansa.horizontal.engine.server",
@@ -39,7 +38,6 @@ _PERSONAL = "personal"
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class Ditto(Synchronous):
     """Ditto: each client also trains a personalized model ``v`` on ``F_k(v) + lam / 2 * ||v - w||^2``.

@@ -22,7 +22,6 @@ from hansa.algorithms import (
     select_head,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 
 THREAT_MODEL: Final = ThreatModel(
     extends="hansa.horizontal.engine.server",
@@ -33,7 +32,6 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FedBABU(Synchronous):
     """FedBABU: the head stays frozen at its initialization in every round; clients fine-tune it before they evaluate.

@@ -35,7 +35,6 @@ from hansa.algorithms import (
     select_changed,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.protocol import BatchFacts, ProtocolFacts
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
@@ -46,7 +45,6 @@ _HVP_DELTA: Final = 1e-3
 
 @final
 @defers_to_learner(local_steps="steps", batch_size="batch_size")
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class PerFedAvg(Synchronous):
     """Per-FedAvg: each local step follows ``g(w - inner_learning_rate * g(w; D1); D2)``, on two disjoint minibatches.

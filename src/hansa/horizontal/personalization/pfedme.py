@@ -32,7 +32,6 @@ from hansa.algorithms import (
     select_changed,
 )
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.protocol import BatchFacts, ProtocolFacts
 from hansa.errors import PlanError
 
@@ -46,7 +45,6 @@ THREAT_MODEL: Final = ThreatModel(
 
 @final
 @defers_to_learner(local_steps="steps", batch_size="batch_size")
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class PFedMe(Synchronous):
     """pFedMe: clients descend the Moreau envelope of their loss, whose proximal point is the personalized model.

@@ -11,7 +11,6 @@ from typing import ClassVar, Final, final
 import numpy as np
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Capabilities, LearnerFacts
 from hansa.core.examples import Examples
@@ -41,7 +40,6 @@ _MIN_ADAPTIVE_BINS: Final = 16
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class BoostedTrees(RecordsSettings):
     """Histogram-based gradient-boosted decision trees, for :class:`hansa.horizontal.FederatedGBDT`.

@@ -17,7 +17,6 @@ from typing import Final, NamedTuple, final
 import numpy as np
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.rng import Key
 from hansa.core.stated_settings import RecordsSettings
@@ -122,7 +121,6 @@ class Trees:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class GradientBoosting(RecordsSettings):
     """The hyperparameters of gradient-boosted decision trees.

@@ -28,7 +28,6 @@ from typing import Final, NamedTuple, final
 
 import numpy as np
 
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.tensor import Array
 from hansa.learners.boosting import kernels, numpy_kernels
 from hansa.learners.boosting.bundles import BundledCodes
@@ -48,7 +47,6 @@ _COUNT: Final = 2
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Limits:
     """The constraints and regularization of a tree.

@@ -8,7 +8,6 @@ from statistics import median_high
 from typing import Final, Literal, final
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.core.capabilities import Feature, LearnerFacts
 from hansa.core.examples import Examples
 from hansa.core.model.scaling import applies_scaling
@@ -29,7 +28,6 @@ _MAX_PENALTIES: Final = 10
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class Linear(NetworkLearner):
     """Linear regression: minimize the mean squared error of ``x @ weight.T + bias``, initialized at zero.
@@ -107,7 +105,6 @@ class Linear(NetworkLearner):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 class Softmax(NetworkLearner):
     """Multinomial logistic regression: the cross-entropy of ``softmax(x @ weight.T + bias)``, initialized at zero.
@@ -190,7 +187,6 @@ class Softmax(NetworkLearner):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, slots=True)
 @applies_scaling
 class MLP(NetworkLearner):

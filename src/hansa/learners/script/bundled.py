@@ -25,7 +25,6 @@ import numpy as np
 from hansa.client.session import get_session
 from hansa.config import registry, schema
 from hansa.config.bundles.format import Bundle, Code
-from hansa.config.respell import to_canonical
 from hansa.core.capabilities import BASIC_FEATURES, Capabilities, Feature, LearnerFacts, check_work, get_capabilities
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples, LocalData
@@ -159,10 +158,11 @@ class Bundled:
         if is_private:
             features &= DP_SGD_FEATURES
 
-        # The table has the canonical spelling of Torch's layer_lr_scales and unfreeze_at_round.
         frozen_tensors = None
         if self.table.get("name") == "torch":
-            frozen_tensors = declare_frozen_tensors(self.table.get("rates", {}), self.table.get("unfreezes", {}))
+            frozen_tensors = declare_frozen_tensors(
+                self.table.get("layer_lr_scales", {}), self.table.get("unfreeze_at_round", {})
+            )
 
         name = self.table.get("name")
         lost_state = ""
@@ -382,7 +382,7 @@ def wrap_learner(learner: Learner | Mapping[str, Any], code: Code) -> Bundled:
                 f" instance of {type(value).__name__}"
             )
 
-    table = to_canonical({"learner": schema.write(learner)})["learner"]
+    table = schema.write(learner)
     name = table.get("name")
     if not isinstance(name, str) or name not in registry.names("learners"):
         raise ConfigError(f"no learner is named {name!r}; {registry.suggest('learners', str(name))}")

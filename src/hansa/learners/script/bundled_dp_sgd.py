@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from hansa.config import schema, validation
-from hansa.config.respell import to_canonical
 from hansa.core.learner import LocalWork
 from hansa.errors import ConfigError
 from hansa.learners.training.minibatches import minibatches
@@ -29,12 +28,12 @@ def read_dp_sgd(table: Mapping[str, Any]) -> DPSGDConfig | None:
     Raises:
         ConfigError: they are invalid.
     """
-    if table.get("name") != "torch" or table.get("private") is None:
+    if table.get("name") != "torch" or table.get("dp_sgd") is None:
         return None
 
     errors: list[str] = []
     config: DPSGDConfig = schema.read(
-        DPSGDConfig, table["private"], "learner.dp_sgd", lambda place, text: errors.append(f"[{place}] {text}")
+        DPSGDConfig, table["dp_sgd"], "learner.dp_sgd", lambda place, text: errors.append(f"[{place}] {text}")
     )
     if errors:
         raise ConfigError("\n".join(errors))
@@ -50,12 +49,10 @@ def write_dp_sgd(table: Mapping[str, Any], config: DPSGDConfig | None) -> dict[s
     if table.get("name") != "torch":
         raise ConfigError(ONLY_TORCH)
 
-    changed = {key: value for key, value in table.items() if key != "private"}
+    changed = {key: value for key, value in table.items() if key != "dp_sgd"}
     if config is not None:
-        changed["private"] = schema.write(config)
-
-    canonical: dict[str, Any] = to_canonical({"learner": changed})["learner"]
-    return canonical
+        changed["dp_sgd"] = schema.write(config)
+    return changed
 
 
 def plan_private_steps(table: Mapping[str, Any], config: DPSGDConfig, examples: int) -> PrivateSteps:

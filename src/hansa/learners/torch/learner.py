@@ -20,7 +20,6 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature, LearnerFacts
 from hansa.core.encoded_tensors import decode_tensors
@@ -134,7 +133,6 @@ _CHUNK_MEMORY_SHARE = 1 / 16
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 @applies_scaling
 class Torch(RecordsSettings):

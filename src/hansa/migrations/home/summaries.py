@@ -7,14 +7,35 @@ from typing import Final
 from msgspec import structs
 
 from hansa.config.built_in_entries import ENTRIES
-from hansa.config.registry import standard_name
 from hansa.config.toml import tables_of
 from hansa.core.protocol.role import RowDependence
-from hansa.deployment.wire.plan_summary import PlanSummary
+from hansa.deployment.wire.plan_summary import PlanSummary, StageSummary
 from hansa.deployment.wire.worker_messages import Described
+from hansa.migrations import stored_plan
+from hansa.migrations.settings_files import upgrade_keys, upgrade_name
 
 _TRAIN_TASK: Final = "hansa.train-task/2"
 """The tag by which a plugin that uses the built-in client is known."""
+
+
+def upgrade_plan_description(stored: Described) -> Described:
+    """Return a stored description with its plan in today's form. Its digest stays the one that the records have."""
+    plan = stored_plan.upgrade_text(stored.plan)
+    if plan == stored.plan:
+        return stored
+
+    statement = stored.statement
+    if statement is not None:
+        statement = structs.replace(statement, settings=stored_plan.upgrade_tables(statement.settings))
+    return structs.replace(stored, plan=plan, summary=_rename_components(stored.summary), statement=statement)
+
+
+def _rename_components(summary: PlanSummary) -> PlanSummary:
+    stages = []
+    for stage in summary.stages:
+        name = upgrade_name("stages", stage.name)
+        stages.append(StageSummary(name, upgrade_keys(f"stages.{name}", stage.numbers)))
+    return structs.replace(summary, protocol=upgrade_name("protocols", summary.protocol), stages=tuple(stages))
 
 
 def complete_summary(summary: PlanSummary) -> PlanSummary:
@@ -32,7 +53,7 @@ def complete_summary(summary: PlanSummary) -> PlanSummary:
 
 def infer_row_dependence(stored: Described) -> RowDependence:
     """Return what the roles of a plan that a release up to 0.5.0 described would declare, or a stronger dependence."""
-    name = standard_name("protocols", stored.summary.protocol)
+    name = stored.summary.protocol
     if name == "prediction_service":
         return "none"
     if name in ("evaluate", "cross_site", "joint_prediction", "online_prediction"):

@@ -318,7 +318,7 @@ def has_numeric_guest(plan: PlanDraft) -> bool:
     sources = {} if plan.data is None else {"roles": plan.data.roles, "options": plan.data.options}
     guest_options = next(iter(list_source_options(sources, "guest").values()), {})
     task = plan.preparation.get("task", guest_options.get("task"))
-    return task in ("regression", "real")  # a source has the second, canonical spelling
+    return bool(task == "regression")
 
 
 def splits_aligned_rows(plan: PlanDraft) -> bool:

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any, TypeAlias
 
 from hansa.config import schema
-from hansa.config.spellings import renames_of
 from hansa.config.stated import is_stated
 from hansa.core.introspection import get_field_values
 from hansa.errors import PlanError
@@ -23,9 +22,7 @@ def find_settings(component: Any, path: str) -> Iterator[Keys]:
     if key == "*":
         own_keys = list(component) if isinstance(component, Mapping) else []
     else:
-        field_name = renames_of(type(component)).former(key)
-        has_field = field_name in get_field_values(component)
-        own_keys = [field_name] if has_field else []
+        own_keys = [key] if key in get_field_values(component) else []
 
     for own_key in own_keys:
         if not inner_path:

@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
-from hansa.config import registry
 from hansa.presentation.accounting import Accounting
 from hansa.presentation.answer_view import COLLECTIONS, CURVE, AnswerView, TablePath
 from hansa.presentation.effects import MODEL_KINDS, format_term
@@ -71,7 +70,7 @@ def get_kind(answer: AnswerView, query: Mapping[str, Any]) -> str:
     if answer.kind:
         return answer.kind
 
-    name = registry.standard_name("queries", str(query.get("name", "")))
+    name = str(query.get("name", ""))
     if name in PLOTS:
         return name
 

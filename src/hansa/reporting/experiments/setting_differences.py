@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from hansa.artifacts.manifest import flatten
 from hansa.artifacts.saved_run import SavedRun
-from hansa.config.respell import to_standard
 from hansa.config.toml import tables_of
 from hansa.errors import ConfigError
+from hansa.plan.resolved import omit_defaults
 from hansa.reporting import facts
 
 _BEYOND_PLAN: Final = ("data", "simulation", "inputs", "code", "weights", "removed", "changed")
@@ -17,19 +17,11 @@ _BEYOND_PLAN: Final = ("data", "simulation", "inputs", "code", "weights", "remov
 _DIGEST_CHARS: Final = 8
 
 
-def list_differences(
-    runs: Sequence[SavedRun], respell: Callable[[Mapping[str, Any]], Mapping[str, Any]]
-) -> dict[str, tuple[Any, ...]]:
-    """Return each setting that differs, with its value in each run; None where a run does not have it.
-
-    ``respell`` converts the plans' tables, which are read in the canonical spelling.
-    """
-    differences = find_differences([_read_settings(run, respell) for run in runs])
-
-    standard_paths = find_differences([_read_settings(run, to_standard) for run in runs]).keys()
+def list_differences(runs: Sequence[SavedRun]) -> dict[str, tuple[Any, ...]]:
+    """Return each setting that differs, with its value in each run; None where a run does not have it."""
+    differences = find_differences([_read_settings(run) for run in runs])
     for path, values in find_differences([_read_beyond_plan(run) for run in runs]).items():
-        if path not in standard_paths:
-            differences[path] = values
+        differences.setdefault(path, values)
     return differences
 
 
@@ -63,7 +55,7 @@ def fill_in_defaults(
 
     A setting is dropped if it then has the same value in all runs.
     """
-    effective_settings = [flatten(to_standard(facts.read_settings(run))) for run in runs]
+    effective_settings = [flatten(facts.read_settings(run)) for run in runs]
 
     filled = {}
     for key, values in differences.items():
@@ -74,13 +66,10 @@ def fill_in_defaults(
     return filled
 
 
-def _read_settings(run: SavedRun, respell: Callable[[Mapping[str, Any]], Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the plan's and, if recorded, the simulation's settings by dotted key.
-
-    ``respell`` converts the plan's tables, which are read in the canonical spelling.
-    """
+def _read_settings(run: SavedRun) -> dict[str, Any]:
+    """Return the plan's and, if recorded, the simulation's settings by dotted key."""
     try:
-        plan = tables_of(run.plan)
+        plan = omit_defaults(tables_of(run.plan))
     except ConfigError as error:
         raise ConfigError(f"{run.folder / 'plan.toml'} is not TOML: {error}; the run folder is damaged") from None
 
@@ -91,7 +80,7 @@ def _read_settings(run: SavedRun, respell: Callable[[Mapping[str, Any]], Mapping
     else:
         runtime_settings = {"deployment.data": ", ".join(facts.list_datasets(run)) or None}
 
-    plan_settings = flatten(respell(facts.drop_unused_data(run, plan)))
+    plan_settings = flatten(facts.drop_unused_data(run, plan))
     return plan_settings | runtime_settings
 
 

@@ -12,8 +12,8 @@ import numpy as np
 from hansa.attacks.poisoning import Attack, Insight, Scenario
 from hansa.attacks.poisoning.knowledge import choose_knowledge, describe_knowledge, find_missing_knowledge
 from hansa.config import schema
-from hansa.config.spellings import list_standard_fields
 from hansa.core.examples import Examples
+from hansa.core.introspection import get_field_values
 from hansa.core.params import Params
 from hansa.core.plurals import format_count
 from hansa.core.rng import Key
@@ -101,7 +101,7 @@ def _load_examples(data: FederatedData, names: Sequence[str]) -> list[Examples]:
 def _list_filled_settings(attack: Attack, filled: Attack) -> list[str]:
     """Return the settings that ``fill_defaults`` changed, as a plan would write them."""
     settings = []
-    for name in list_standard_fields(attack):
+    for name in get_field_values(attack):
         value = getattr(filled, name)
         if value != getattr(attack, name):
             text = f"{value:.3g}" if isinstance(value, float) else repr(value)

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, final
 
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
@@ -137,7 +136,6 @@ class Crash:
             )
 
 
-@accepts_former_spellings
 @dataclass(frozen=True)
 class NetworkPartition:
     """A network partition that isolates the named parties from all others between ``start`` and ``end``.

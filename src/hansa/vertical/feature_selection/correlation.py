@@ -23,7 +23,6 @@ from typing import Any, Final, Literal, NamedTuple, final
 import numpy as np
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
@@ -209,7 +208,6 @@ class _DecryptedProducts(NamedTuple):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class JointCorrelation(Protocol):
     """Pearson correlations across all parties' features, under homomorphic encryption. The guest learns the correlation

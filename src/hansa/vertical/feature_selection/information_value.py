@@ -21,7 +21,6 @@ import numpy as np
 from msgspec import structs
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
@@ -198,7 +197,6 @@ HOST: Final = sent_by("guest", kinds=(EncryptedLabels, Evidence))
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class InformationValue(Protocol):
     """Information value (IV) and weight of evidence (WoE) for a binary label, under homomorphic encryption. The guest

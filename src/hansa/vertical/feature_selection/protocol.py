@@ -22,7 +22,6 @@ from typing import Any, Final, Literal, NamedTuple, final
 import numpy as np
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
@@ -101,7 +100,6 @@ class Kept(Message, frozen=True):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class FeatureSelection(Protocol):
     """Feature selection by information value (IV) and variance inflation factor (VIF). Each party learns which of its

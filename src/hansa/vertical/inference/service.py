@@ -18,7 +18,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final, final
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
@@ -83,7 +82,6 @@ _MAX_DAYS: Final = 366
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class PredictionService(Protocol):
     """A prediction service: the guest's owner repeatedly requests predictions by id from an earlier run's model.

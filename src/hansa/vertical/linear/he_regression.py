@@ -36,7 +36,6 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.families import R_SPELLINGS, normalize_family
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
@@ -153,7 +152,6 @@ THREAT_MODEL: Final = ThreatModel(
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class VerticalRegression(Protocol):
     """Vertical linear, logistic or Poisson regression under homomorphic encryption (Hardy et al., 2017). Each party keeps

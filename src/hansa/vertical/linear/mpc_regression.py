@@ -32,7 +32,6 @@ import numpy as np
 from msgspec import structs
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.families import R_SPELLINGS, normalize_family
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
@@ -137,7 +136,6 @@ _ONLINE_MESSAGES = (
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class MPCRegression(ValuesHosts):
     """Vertical linear, logistic or Poisson regression on additive secret shares (SecureML). Gradients stay secret-shared,

@@ -27,9 +27,7 @@ import numpy as np
 from msgspec import structs
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.config.spellings import get_standard_value
 from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
 from hansa.core.party import Party, broadcast
@@ -128,7 +126,6 @@ HOST: Final = sent_by("guest", "host", kinds=(Blinded, BlindedX25519, Places)) |
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class PSI(ReviewsIds, Protocol):
     """Private set intersection: the guest and all hosts find the ids that they all have, and reveal no other id.
@@ -206,9 +203,9 @@ class PSI(ReviewsIds, Protocol):
         validation.choice("PSI.split_key", self.split_key, ("auto", "none"))
 
         if self.method is not None:
-            validation.choice("PSI.method", self.standard_method, ("ecdh", "kkrt"))
+            validation.choice("PSI.method", self.method, ("ecdh", "kkrt"))
 
-        if self.standard_method == "kkrt" and self.output == "count":
+        if self.method == "kkrt" and self.output == "count":
             raise ConfigError(
                 "PSI.output='count' needs ECDH: with method='kkrt' the guest learns the intersection; remove PSI.method"
             )
@@ -220,12 +217,6 @@ class PSI(ReviewsIds, Protocol):
             raise ConfigError("PSI.split needs every site to learn the intersection; remove PSI.output")
 
     @property
-    def standard_method(self) -> str | None:
-        """``method`` in its standard spelling, whichever one it was given in."""
-        method: str | None = get_standard_value(self, "method")
-        return method
-
-    @property
     def splits_by_key(self) -> bool:
         """Whether a row's key, and not its place in the shared order, decides its part."""
         return self.split_key == "auto"
@@ -234,7 +225,7 @@ class PSI(ReviewsIds, Protocol):
     def may_use_kkrt(self) -> bool:
         """Whether these settings allow KKRT; by default the numbers of hosts and ids then decide."""
         if self.method is not None:
-            return self.standard_method == "kkrt"
+            return self.method == "kkrt"
         return self.output != "count" and self.min_intersection <= 1
 
     def requirements(self) -> Requirements:
@@ -339,7 +330,7 @@ async def _should_use_kkrt(me: Party, settings: PSI, n_ids: int) -> bool:
     (guest,) = me.roster["guest"]
     hosts = me.roster["host"]
     if settings.method is not None:
-        return settings.standard_method == "kkrt"
+        return settings.method == "kkrt"
     if len(hosts) != 1 or not settings.may_use_kkrt:
         return False
 
@@ -402,7 +393,7 @@ async def _intersect_unbalanced(me: Party, settings: PSI) -> tuple[int, Array, A
     setup = me.inputs["ids"]
     if not isinstance(setup, IdLists | IdKey):
         raise ConfigError(f"[inputs] ids must name an unbalanced_psi run, but '{me.name}' has no id list from that run")
-    if settings.standard_method == "kkrt" or settings.output == "count":
+    if settings.method == "kkrt" or settings.output == "count":
         raise ConfigError(
             "[inputs] ids uses ECDH and reveals the intersection to the guest; remove PSI.method and output='count'"
         )

@@ -31,7 +31,6 @@ from typing import Any, Final, Literal, final
 import numpy as np
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
@@ -146,7 +145,6 @@ class IdKey(Resumable, frozen=True):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class UnbalancedPSI(ReviewsIds, Protocol):
     """Unbalanced PSI: each host blinds its ids once, so that later runs can cheaply intersect a small set with them.

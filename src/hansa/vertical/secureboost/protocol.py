@@ -33,7 +33,6 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, Literal, final
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.durations import Workload
@@ -127,7 +126,6 @@ _OT_MAX_BYTES: Final = 1 << 31
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class SecureBoost(ValuesHosts):
     """SecureBoost: gradient-boosted trees over all parties' features; each party keeps its features and its splits.

@@ -29,7 +29,6 @@ import msgspec
 import numpy as np
 
 from hansa.config import schema, validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.assessment import Assessment
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Feature, Requirements, get_capabilities
@@ -233,7 +232,6 @@ class NetworkPart(Resumable, frozen=True):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class SplitLearning(ValuesHosts):
     """Split learning (SplitNN): each party runs a bottom model on its own features, and the guest runs the top model on

@@ -25,7 +25,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, final
 
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
@@ -80,7 +79,6 @@ _NETWORK_SETTINGS: Final = ("epochs", "width", "alignment_loss_weight", "optimiz
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class TransferLearning(Protocol):
     """Federated transfer learning: a host learns to predict the guest's labels for rows that the guest does not have.

@@ -51,7 +51,7 @@ ALLOWING = Policy(
     learners=("softmax",),
     submitters=("ada",),
     data=("hearts",),
-    require=(Required("clip"),),
+    require_stages=(Required("clip"),),
     min_parties=4,
 )
 
@@ -81,7 +81,7 @@ def test_summary_round_trips_and_is_judged_like_plan() -> None:
         plan = load_plan(text)
         summary = msgspec.msgpack.decode(msgspec.msgpack.encode(summary_of(plan)), type=PlanSummary)
         assert summary == summary_of(plan)
-        policy = replace(ALLOWING, require=(Required("clip", most={"bound": 10.0}),))
+        policy = replace(ALLOWING, require=(Required("clip", max={"bound": 10.0}),))
         refusals = []
         for plan_or_summary in (plan, summary):
             try:
@@ -181,7 +181,7 @@ def test_digest_allowlist() -> None:
 @pytest.mark.parametrize("digest", ["", "a" * 63, "A" * 64, "a" * 64 + "\n", "*", "g" * 64])
 def test_rejects_malformed_digest(digest: str) -> None:
     with pytest.raises(ConfigError, match="64 hexadecimal"):
-        Policy(digests=(digest,))
+        Policy(plan_digests=(digest,))
 
 
 def test_operator_and_submitter_names_are_distinct() -> None:
@@ -202,7 +202,7 @@ def test_rejects_invalid_member_name(name: str) -> None:
     with pytest.raises(ConfigError, match="is not a valid name"):
         Policy(submitters=(name,))
     with pytest.raises(ConfigError, match="is not a valid name"):
-        Policy(servers=(name,))
+        Policy(aggregators=(name,))
 
 
 def test_missing_required_stage_is_refused() -> None:
@@ -212,7 +212,7 @@ def test_missing_required_stage_is_refused() -> None:
 
 @pytest.mark.parametrize(("bound", "allowed"), [(0.5, True), (10.0, True), (10.1, False), (1e300, False)])
 def test_stage_outside_required_bound_is_refused(bound: float, allowed: bool) -> None:
-    policy = replace(ALLOWING, require=(Required("clip", most={"bound": 10.0}),))
+    policy = replace(ALLOWING, require=(Required("clip", max={"bound": 10.0}),))
     plan = load_plan(PLAN.replace("10.0", str(bound)))
     if allowed:
         check(policy, plan, request(plan))
@@ -242,7 +242,7 @@ def test_gossip_has_no_stages_and_aggregates_one_peer() -> None:
 
 
 def test_min_parties_applies_to_groups() -> None:
-    grouped = hs.clip(10.0) | hs.secure_groups(hs.trimmed_mean(1), groups=3, least=4)
+    grouped = hs.clip(10.0) | hs.secure_groups(hs.trimmed_mean(1), groups=3, min_group_size=4)
     plan = Plan(hs.FedAvg(rounds=1, cohort=12, quorum=1.0), load_plan(PLAN).learner, grouped)
     parties = tuple(f"hospital-{number}" for number in range(12))
     run_request = replace(request(plan), parties=parties)
@@ -318,7 +318,7 @@ def test_custom_sampling_has_minimum_aggregate_of_one() -> None:
 def test_fedbuff_aggregate_is_its_buffer() -> None:
     from hansa.horizontal.fedbuff import FedBuff
 
-    plan = Plan(FedBuff(rounds=1, concurrency=4, buffer=3, quorum=1.0), load_plan(PLAN).learner)
+    plan = Plan(FedBuff(rounds=1, concurrency=4, buffer_size=3, quorum=1.0), load_plan(PLAN).learner)
     assert plan.protocol.terms().min_contributions(PARTIES) == 3
 
 
@@ -382,7 +382,7 @@ def test_listed_code_passes(allowed: str) -> None:
 @pytest.mark.parametrize("name", ["os", "os:", ":x", "os:a.b", "*:x", "os.*", "os:a b", ""])
 def test_rejects_malformed_code_entry(name: str) -> None:
     with pytest.raises(ConfigError, match=r"write package\.module:Name"):
-        Policy(code=(name,))
+        Policy(allowed_imports=(name,))
 
 
 def test_sklearn_estimators_need_no_code_entry() -> None:

@@ -138,7 +138,7 @@ def test_published_only_names_the_settings_that_comply():
 def test_published_only_requires_full_length_paillier_randomizers(kind):
     short = kind(scheme="paillier", align=PSI(method="ecdh"))
     assert "Paillier with short exponents" in judge(hs.Plan(short), published_only=True)
-    assert not judge(hs.Plan(short, published_only=True), published_only=True)
+    assert not judge(hs.Plan(short, published_constructions_only=True), published_only=True)
 
 
 def test_published_only_counts_the_parties_that_a_server_could_put_in_a_roster():

@@ -109,7 +109,7 @@ def test_every_setting_of_a_rule_overrides_the_policy_and_keeps_the_budgets():
         "allow_split_learning": False, "allow_shared_noise": True, "hold_retraining": True,
     }  # fmt: skip
     assert set(values) == {item.name for item in fields(PolicyRule)}
-    policy = Policy(max_epsilon={"hearts": 2.0}, published_only=True, rules=(PolicyRule(**values),))
+    policy = Policy(max_epsilon={"hearts": 2.0}, published_constructions_only=True, rules=(PolicyRule(**values),))
     assert policy.select("hearts", "ada", "psi") == Policy(max_epsilon={"hearts": 2.0}, **values)
 
 

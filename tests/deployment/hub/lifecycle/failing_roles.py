@@ -37,7 +37,7 @@ CASES = {  # the plan, the nodes of its roles, the party that fails, and its nod
 @contextlib.asynccontextmanager
 async def deploy(folder, vertical):
     """Yield four nodes with one run slot each, and with the rows or the columns of a table."""
-    async with federation(folder, limits=NodeLimits(runs_at_once=1), start=[]) as fed:
+    async with federation(folder, limits=NodeLimits(max_concurrent_runs=1), start=[]) as fed:
         rng = np.random.default_rng(0)
         for number, name in enumerate(fed.names):
             if vertical:

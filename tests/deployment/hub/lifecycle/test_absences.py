@@ -14,7 +14,7 @@ from tests.deployment.hub.runs import freeze, get_record, wait_for_round
 
 slow = pytest.mark.slow
 PATIENCE = 60.0
-SHORT_GRACE = HubSettings(limits=HubLimits(offline=0.05))
+SHORT_GRACE = HubSettings(limits=HubLimits(offline_timeout=0.05))
 FEDAVG = PLAN.format(name="fedavg")
 CLIP = '[[aggregation]]\nname = "clip"\nbound = 1.0\n'
 SECAGG = f'{FEDAVG}{CLIP}[[aggregation]]\nname = "secure_sum"\n'
@@ -74,7 +74,7 @@ def test_result_equals_simulation_with_that_party_cut_off(tmp_path, monkeypatch)
         async with federation(tmp_path, hub=SHORT_GRACE) as fed:
             run = await start_and_kill(fed, monkeypatch, FEDAVG)
             await fed.stop_hub(crash=True)  # the restarted hub does not know whom the round has invited
-            await fed.start_hub(HubSettings(limits=HubLimits(offline=3600.0)))
+            await fed.start_hub(HubSettings(limits=HubLimits(offline_timeout=3600.0)))
             await fed.until(lambda: fed.hub.nodes() == 3)
             fed.hub.runs.running.absentees.disconnect("node-1", shut_down=True)
             assert (await fed.end(run)).status == "completed"
@@ -114,7 +114,7 @@ def test_round_waits_for_a_node_that_returns(plan, hub, parties, tmp_path, monke
 @pytest.mark.parametrize("plan", [FEDAVG, SECAGG], ids=["fedavg", "secagg"])
 def test_node_that_shut_down_is_skipped_at_once_and_rejoins_without_a_backlog(plan, tmp_path):
     async def scenario():
-        async with federation(tmp_path, hub=HubSettings(limits=HubLimits(offline=3600.0))) as fed:
+        async with federation(tmp_path, hub=HubSettings(limits=HubLimits(offline_timeout=3600.0))) as fed:
             run = await fed.submit(plan.replace("rounds = 3", "rounds = 1000"))
             await wait_for_round(fed, run, 1)
             await fed.nodes["node-1"].drain()

@@ -29,7 +29,7 @@ slow = pytest.mark.slow
 @pytest.mark.slow
 @pytest.mark.parametrize("restart", ["", pytest.param("hub", marks=slow), pytest.param("node", marks=slow)])
 def test_unapproved_run_blocks_neither_nodes_nor_hub(restart, tmp_path):
-    hub = HubSettings(limits=HubLimits(runs_at_once=1))
+    hub = HubSettings(limits=HubLimits(max_concurrent_runs=1))
 
     async def scenario():
         async with federation(tmp_path, iris(3), limits=ONE_SLOT, hub=hub, start=OTHERS) as fed:
@@ -87,7 +87,7 @@ def test_busy_node_refuses_at_once_and_keeps_other_runs_queued(tmp_path):
 def test_approved_run_waits_for_the_hubs_slot(tmp_path):
     async def scenario():
         async with federation(
-            tmp_path, iris(3), hub=HubSettings(limits=HubLimits(runs_at_once=1)), start=OTHERS
+            tmp_path, iris(3), hub=HubSettings(limits=HubLimits(max_concurrent_runs=1)), start=OTHERS
         ) as fed:
             owner = await ask_owner_of_third(fed)
             waiting = await submit_unapproved(fed, ONE_ROUND)
@@ -182,7 +182,7 @@ def test_run_with_enough_parties_starts_with_all_that_stood_by(tmp_path):
 @slow
 def test_query_passes_trainings_at_the_hub_and_at_the_nodes(tmp_path):
     async def scenario():
-        hub = HubSettings(limits=HubLimits(runs_at_once=2))
+        hub = HubSettings(limits=HubLimits(max_concurrent_runs=2))
         async with federation(tmp_path, iris(3), limits=ONE_SLOT, hub=hub) as fed:
             running = await fed.submit(LONG)
             await wait_for_round(fed, running, 1)

@@ -7,7 +7,7 @@ from hansa.deployment.wire.reasons import OnStandby
 from tests.deployment.federation import ANYTHING
 from tests.deployment.hub.runs import FEDAVG
 
-ONE_SLOT, MANUAL = NodeLimits(runs_at_once=1), replace(ANYTHING, approval="manual")
+ONE_SLOT, MANUAL = NodeLimits(max_concurrent_runs=1), replace(ANYTHING, approval="manual")
 ONE_ROUND = FEDAVG.replace("rounds = 3", "rounds = 1")
 OTHERS = ("node-0", "node-1")
 

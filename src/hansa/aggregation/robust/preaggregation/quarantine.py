@@ -20,7 +20,6 @@ from hansa.aggregation.robust.filters import Filter
 from hansa.aggregation.robust.mixing import M
 from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.vectors import Vectors
-from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.message import Message
 from hansa.core.pipeline import ClientStage
@@ -50,7 +49,6 @@ class _StrikeRecord(NamedTuple):
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Quarantine(Filter[M]):
     """Excludes parties whose updates are repeatedly outliers. See :func:`quarantine`."""
@@ -148,7 +146,6 @@ def _load_records(context: RuleContext) -> dict[str, _StrikeRecord]:
     }
 
 
-@accepts_spellings_of(Quarantine)
 def quarantine(
     strikes: float = 3.0, *, decay: float = 0.9, outlier_threshold: float = 3.0, released: Sequence[str] = ()
 ) -> ClientStage[M, Mixed]:

@@ -20,7 +20,6 @@ from hansa.aggregation.robust.filters import Filter
 from hansa.aggregation.robust.mixing import M
 from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.vectors import Floats, Vectors
-from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.pipeline import ClientStage
 from hansa.core.protocol import StageState, Verdict
@@ -36,7 +35,6 @@ _MIN_STD: Final = 0.05
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Screen(Filter[M]):
     """Excludes updates with an extreme norm or direction. See :func:`screen`."""
@@ -103,7 +101,6 @@ class Screen(Filter[M]):
         return {_PREVIOUS_AGGREGATE_KEY: Tensor(aggregate.copy())}
 
 
-@accepts_spellings_of(Screen)
 def screen(max_norm_ratio: float = 10.0, max_cosine_z: float = 6.0) -> ClientStage[M, Mixed]:
     """Exclude updates with an extreme norm or direction, before a robust rule aggregates the rest.
 

@@ -22,7 +22,6 @@ from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, U
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.config import validation
-from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.protocol import Aggregation
 from hansa.core.update import Mean, Update
@@ -67,7 +66,6 @@ def solve_min_norm(gram: Floats, spread: float) -> Floats:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class FedMGDA(Rule[U]):
     """FedMGDA+: a common descent direction for all parties. See :func:`fed_mgda`."""
@@ -95,7 +93,6 @@ class FedMGDA(Rule[U]):
         return Combined(vectors.weighted_sum(weights), weights)
 
 
-@accepts_spellings_of(FedMGDA)
 def fed_mgda(epsilon: float = 1.0) -> Aggregation[U, Mean[Update]]:
     """Aggregate with FedMGDA+: step along a direction that decreases every party's loss, if one exists.
 

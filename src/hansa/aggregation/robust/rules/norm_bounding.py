@@ -19,7 +19,6 @@ import numpy as np
 from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, U
 from hansa.aggregation.robust.vectors import Vectors
-from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
 from hansa.core.protocol import Aggregation
 from hansa.core.update import Mean, Update
@@ -27,7 +26,6 @@ from hansa.errors import ConfigError
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class NormBound(Rule[U]):
     """Norm bounding relative to the median norm. See :func:`norm_bound`."""
@@ -63,7 +61,6 @@ class NormBound(Rule[U]):
         return Combined(vectors.weighted_sum(weights), weights)
 
 
-@accepts_spellings_of(NormBound)
 def norm_bound(median_multiple: float = 1.0, *, exclude: bool = False) -> Aggregation[U, Mean[Update]]:
     """Average the updates after bounding their L2 norms at ``median_multiple`` times the round's median norm.
 

@@ -11,14 +11,12 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from datetime import datetime
 from typing import Final, Literal, final
 
 import msgspec
 
-from hansa.config.aliases import accepts_former_spellings
-from hansa.config.spellings import list_standard_fields
 from hansa.crypto import attestation
 from hansa.crypto.attestation.test_issuer import verify_test_evidence
 from hansa.deployment.wire.api import Evidence
@@ -39,7 +37,6 @@ _OPTIONAL: Final[Mapping[str, set[str]]] = {"tdx": {"statuses"}, "sgx": {"status
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class RequiredEvidence:
     """``require_attestation`` in a node's policy: the evidence that its hub must present. If empty, none is required.
@@ -80,7 +77,7 @@ class RequiredEvidence:
 
     def _check_platform_settings(self) -> None:
         """Check that the settings that are given are those that the platform requires or allows."""
-        settings = {name: getattr(self, name) for name in list_standard_fields(self) if name != "platform"}
+        settings = {item.name: getattr(self, item.name) for item in fields(self) if item.name != "platform"}
         provided = {name for name, value in settings.items() if value is not None}
         if self.platform is None:
             if provided:

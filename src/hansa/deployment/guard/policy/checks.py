@@ -102,7 +102,7 @@ def list_obstacles(
         claims = list_claims(plan)
         plan = summary_of(plan)
 
-    if request.digest not in (plan.digest, *plan.former_digests):
+    if request.digest != plan.digest:
         mismatch = f"the plan has {plan.digest[:16]}, but the request is for {abbreviate(request.digest[:16])}"
         return [f"plan digest mismatch: {mismatch}. The plan changed in transit; submit it again."]
 
@@ -112,7 +112,7 @@ def list_obstacles(
         return [cite(policy, "rules", reason)]
 
     # From here on, the policy is that of the rule which applies to this run, if there is one.
-    protocol = registry.standard_name("protocols", plan.protocol)
+    protocol = plan.protocol
     run_policy = policy.select(request.data, request.submitter, protocol)
     for violation in _check_listed(run_policy, "submitters", request.submitter):
         return [cite(run_policy, *violation)]
@@ -137,7 +137,7 @@ def _check_driver_query(
     policy: Policy, run_policy: Policy, query: PlanSummary, request: RunRequest
 ) -> Iterator[Obstacle]:
     """Check a driver's query as if it were submitted alone. The driver's plan answers for the other allowlists."""
-    protocol = registry.standard_name("protocols", query.protocol)
+    protocol = query.protocol
     if not is_listed(protocol, run_policy.list_methods("protocols")):
         yield cite(
             run_policy, "protocols", f"does not allow {protocol}, which the driver's queries need; {_ASK_TO_ADD}"
@@ -211,11 +211,6 @@ def check_peers(policy: Policy, fingerprints: Mapping[str, str]) -> None:
         refuse(policy, "peers", reason)
 
 
-def _standard_names(group: str, names: Sequence[str]) -> list[str]:
-    """Return the standard spellings, so that a policy in either spelling matches a plan in either."""
-    return [registry.standard_name(group, name) for name in names]
-
-
 def _check_allowlists(policy: Policy, plan: PlanSummary, request: RunRequest, protocol: str) -> Violations:
     """Check that the policy lists the run's components, dataset, digest, code and server."""
     yield from _check_method(policy, "protocols", protocol)
@@ -227,8 +222,7 @@ def _check_allowlists(policy: Policy, plan: PlanSummary, request: RunRequest, pr
     if plan.safeguards and plan.safeguards.population:
         yield from _check_listed(policy, "data", plan.safeguards.population)
 
-    digests = (plan.digest, *plan.former_digests)
-    if policy.plan_digests and not any(digest in policy.plan_digests for digest in digests):
+    if policy.plan_digests and plan.digest not in policy.plan_digests:
         yield "plan_digests", f"does not list this plan's digest {plan.digest}; {_ASK_TO_ADD}"
 
     for code in plan.code:
@@ -256,7 +250,7 @@ def _check_listed(policy: Policy, setting: str, requested: str) -> Violations:
 
 def _check_method(policy: Policy, setting: str, name: str) -> Violations:
     """Check that the policy allows a protocol or a learner."""
-    if is_listed(registry.standard_name(setting, name), policy.list_methods(setting)):
+    if is_listed(name, policy.list_methods(setting)):
         return
 
     cause = ""
@@ -295,17 +289,17 @@ def _check_trust_in_hub(policy: Policy, plan: PlanSummary, request: RunRequest, 
 
 def _check_stages(policy: Policy, plan: PlanSummary) -> Violations:
     """Check that the plan's aggregation has no forbidden stage, and each required one within its bounds."""
-    names = _standard_names("stages", [stage.name for stage in plan.stages])
+    names = [stage.name for stage in plan.stages]
     nested_names = plan.safeguards.nested_stages if plan.safeguards else ()
-    forbidden = _standard_names("stages", policy.forbid_stages)
-    protocol = registry.standard_name("protocols", plan.protocol)
+    forbidden = policy.forbid_stages
+    protocol = plan.protocol
 
     for name in (*names, *nested_names):
         if name in forbidden:
             yield "forbid_stages", f"= {inline(forbidden)} does not allow the stage {name}; remove it from the plan"
 
     for requirement in policy.require_stages:
-        required = registry.standard_name("stages", requirement.stage)
+        required = requirement.stage
 
         # A stage may occur several times, and one occurrence within the bounds is enough.
         occurrences = [stage for stage, name in zip(plan.stages, names, strict=True) if name == required]
@@ -326,21 +320,21 @@ def _check_stages(policy: Policy, plan: PlanSummary) -> Violations:
 def _list_implied_clips(plan: PlanSummary) -> list[StageSummary]:
     """Return a ``clip`` for each adaptive clipping whose norm has a limit, as that of a privacy budget does."""
     limits = [stage.numbers.get("max_norm") for stage in plan.stages if stage.name == "adaptive_clip"]
-    return [StageSummary("clip", {"bound": limit}) for limit in limits if limit is not None]
+    return [StageSummary("clip", {"clip_norm": limit}) for limit in limits if limit is not None]
 
 
 def _violated_bound(stage: StageSummary, requirement: Required) -> str:
     """Describe the first bound that a stage's settings violate; "" if there is none."""
     # The comparisons are negated so that NaN violates a bound.
     for name, bound in requirement.min.items():
-        setting, value = stage.find_number(name)
+        value = stage.numbers.get(name)
         if value is None or not value >= bound:
-            return f"{setting} of at least {bound:g}, not {value}"
+            return f"{name} of at least {bound:g}, not {value}"
 
     for name, bound in requirement.max.items():
-        setting, value = stage.find_number(name)
+        value = stage.numbers.get(name)
         if value is None or not value <= bound:
-            return f"{setting} of at most {bound:g}, not {value}"
+            return f"{name} of at most {bound:g}, not {value}"
 
     return ""
 
@@ -369,7 +363,7 @@ def _check_group_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -
 
     has_no_cohort_setting = plan.terms.cohort == 1 and plan.terms.sampling == "all"
     if has_no_cohort_setting and minimum > 1:
-        protocol = registry.standard_name("protocols", plan.protocol)
+        protocol = plan.protocol
         subject = f"an aggregate of 1, and {protocol} shows others each site's own contribution"
         yield "min_parties", f"= {minimum} does not allow {subject}; ask the owner for min_parties = 1"
     elif min_aggregate < minimum:
@@ -401,7 +395,7 @@ def _check_coalitions(policy: Policy, plan: PlanSummary, request: RunRequest) ->
         yield "min_parties", f"= {policy.min_parties} does not allow a coalition of {coalitions.min_size}; {remedy}"
 
     # Differences between the coalitions' sums undo what a required secure aggregation is for, so a person must agree.
-    required = _standard_names("stages", [requirement.stage for requirement in policy.require_stages])
+    required = [requirement.stage for requirement in policy.require_stages]
     if _SECURE_STAGES.intersection(required) and policy.approval == "automatic" and plan.expense is None:
         remedy = "add a [privacy] table, or ask the owner to approve the run manually"
         yield "require_stages", f"requires secure aggregation, which differences between coalitions undo; {remedy}"
@@ -412,7 +406,7 @@ def _check_row_counts(policy: Policy, plan: PlanSummary, claims: Sequence[DPClai
     rows_per_value = plan.rests_on
     if replaces_output_checker(policy, plan, claims):
         yield from check_noise(policy, claims)
-    elif registry.standard_name("protocols", plan.protocol) == "boosting":
+    elif plan.protocol == "boosting":
         if policy.output_checker.checks_training and rows_per_value is not None and rows_per_value < policy.min_rows:
             remedy = f"set the learner's min_samples_leaf to at least {policy.min_rows}"
             yield "min_rows", f"= {policy.min_rows} does not allow leaves of {rows_per_value} rows; {remedy}"

@@ -156,7 +156,7 @@ def find_data_violations(
 
     The submitter receives the reason, so it states no row count.
     """
-    reports_metrics = registry.standard_name("protocols", plan.protocol) == "joint_prediction"
+    reports_metrics = plan.protocol == "joint_prediction"
     limits_labels = data in floors.max_label_epsilon or "*" in floors.max_label_epsilon
     if labelled and reports_metrics and limits_labels:
         remedy = "use online_prediction, or a dataset without labels"

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hansa.config import registry
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.strength import MAX_STRONG_EPSILON
 from hansa.deployment.guard.policy.refusal import Violations
@@ -23,7 +22,7 @@ def replaces_output_checker(policy: Policy, plan: PlanSummary, claims: Sequence[
     if plan.question:
         return bool(claims)
 
-    is_boosting = registry.standard_name("protocols", plan.protocol) == "boosting"
+    is_boosting = plan.protocol == "boosting"
     return is_boosting and bool(claims) and policy.disclosure.check_training
 
 

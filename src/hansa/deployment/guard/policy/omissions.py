@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from hansa.config import registry
 from hansa.config.built_in_entries import ENTRIES
 from hansa.deployment.guard.policy.table import ANY, Policy
 from hansa.errors import nearest
@@ -52,7 +51,7 @@ def _always_has(protocol: str, modules_without: tuple[str, ...]) -> bool:
 
     Nothing is known of ``"*"`` or of another package's protocol, since the node's own process imports no protocol.
     """
-    import_path = ENTRIES["protocols"].get(registry.standard_name("protocols", protocol))
+    import_path = ENTRIES["protocols"].get(protocol)
     return import_path is not None and not import_path.startswith(modules_without)
 
 

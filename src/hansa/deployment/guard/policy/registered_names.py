@@ -10,8 +10,8 @@ from dataclasses import fields, is_dataclass
 from typing import Any
 
 from hansa.config import registry, schema
-from hansa.config.spellings import renames_of
 from hansa.deployment.guard.policy.table import ANY, NODE_WIDE, STABLE
+from hansa.errors import nearest
 
 
 def check_policy_table(policy: Mapping[str, Any], note: schema.Note) -> None:
@@ -58,7 +58,6 @@ def _check_policy_names(policy: Mapping[str, Any], place: str, note: schema.Note
 def _check_bounds(stage: str, required: Mapping[str, Any], place: str, note: schema.Note) -> None:
     """Report bounds on settings that the stage does not have, since they would reject every plan."""
     kind = registry.find("stages", stage)
-    renames = renames_of(kind)
     field_names = [item.name for item in fields(kind)] if is_dataclass(kind) else []
 
     bounded_names: set[str] = set()
@@ -67,6 +66,6 @@ def _check_bounds(stage: str, required: Mapping[str, Any], place: str, note: sch
             bounded_names.update(bounds)
 
     for name in bounded_names:
-        if renames.former(name) not in field_names:
-            suggestion = renames.suggest(name, field_names)
+        if name not in field_names:
+            suggestion = nearest(name, field_names)
             note(f"{place}.require_stages", f"the stage {stage!r} has no setting {name!r}; {suggestion}")

@@ -20,9 +20,7 @@ from math import isfinite
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, final
 
 from hansa.config import registry, schema
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.checkpoints.names import format_pinned, is_pinned, split_digest
-from hansa.config.spellings import NAMES, list_standard_fields, renames_of
 from hansa.config.stability import list_stable
 from hansa.config.toml import Lines
 from hansa.core.disclosure import DisclosureRules, OutputChecker
@@ -55,8 +53,8 @@ from hansa.privacy.renyi_filter import RELATIONS
 ANY: Final = registry.ANY
 STABLE: Final = "stable"
 """The entry of ``protocols`` and ``learners`` for every stable built-in one. It counts only under manual approval."""
-_VERTICAL_MODELS: Final = tuple(NAMES["protocols"].get(name, name) for name in ("mpc_regression", "split_learning"))
-"""The protocols of ``allow_vertical_models``, by their canonical names, which no plugin can take."""
+_VERTICAL_MODELS: Final = ("mpc_regression", "split_learning")
+"""The protocols of ``allow_vertical_models``."""
 HUB: Final = "hub"
 PARTY: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 """The form of a member's name, which is that of a DNS label."""
@@ -69,7 +67,7 @@ def is_listed(name: str, allowlist: Sequence[str]) -> bool:
 
 def is_vertical_model(group: str, name: str) -> bool:
     """Return whether ``allow_vertical_models``, and not its maturity, decides if :data:`STABLE` covers a method."""
-    return group == "protocols" and registry.canonical_name(group, name) in _VERTICAL_MODELS
+    return group == "protocols" and name in _VERTICAL_MODELS
 
 
 def submitter_name(kind: str, name: str) -> str:
@@ -82,7 +80,6 @@ def submitter_name(kind: str, name: str) -> str:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Required:
     """A stage that the aggregation must contain, with bounds on its settings.
@@ -98,7 +95,6 @@ class Required:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class Policy:
     """The ``[policy]`` table of a node. A run must satisfy every setting.
@@ -522,13 +518,13 @@ class Policy:
             earlier.append(variant)
 
     def list_methods(self, group: str) -> list[str]:
-        """Return the standard names that ``protocols`` or ``learners`` allows, with :data:`STABLE` spelled out."""
+        """Return the names that ``protocols`` or ``learners`` allows, with :data:`STABLE` spelled out."""
         entries = getattr(self, group)
-        names = [registry.standard_name(group, name) for name in entries if name != STABLE]
+        names = [name for name in entries if name != STABLE]
         if STABLE in entries and self.approval == "manual":
             for name in list_stable(group):
                 if not is_vertical_model(group, name):
-                    names.append(registry.standard_name(group, name))
+                    names.append(name)
             if group == "protocols" and self.allow_vertical_models:
                 names.append("mpc_regression")
                 if self.allow_split_learning:
@@ -537,7 +533,6 @@ class Policy:
 
     def covers(self, data: str, submitter: str, protocol: str) -> bool:
         """Return whether the allowlists contain a run's dataset, submitter and protocol."""
-        protocol = registry.standard_name("protocols", protocol)
         protocols = self.list_methods("protocols")
         return is_listed(data, self.data) and is_listed(submitter, self.submitters) and is_listed(protocol, protocols)
 
@@ -671,7 +666,7 @@ class Policy:
 def list_declarations(table: type[Policy | DisclosureRules]) -> dict[str, Declaration]:
     """Return the declarations of a table's settings, by name."""
     declared = [item for item in fields(table) if DECLARATION in item.metadata]
-    return {renames_of(table).standard(item.name): item.metadata[DECLARATION] for item in declared}
+    return {item.name: item.metadata[DECLARATION] for item in declared}
 
 
 NODE_WIDE: Final = frozenset(name for name, declared in list_declarations(Policy).items() if declared.is_node_wide)
@@ -688,7 +683,6 @@ def _add_policy_settings[T](rule: type[T]) -> type[T]:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 @_add_policy_settings
 class PolicyRule:
@@ -719,7 +713,7 @@ class PolicyRule:
     @property
     def overrides(self) -> dict[str, Any]:
         """The settings that the rule gives, by name."""
-        names = list_standard_fields(self)
+        names = [item.name for item in fields(self)]
         return {name: getattr(self, name) for name in names if getattr(self, name) is not None}
 
     def matches(self, data: str, submitter: str) -> bool:
@@ -728,7 +722,6 @@ class PolicyRule:
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True)
 class HubPolicy:
     """The ``[policy]`` table of a hub: the code that submitted plans may make it import and call.

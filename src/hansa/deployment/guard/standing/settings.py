@@ -13,10 +13,10 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from hansa.config.respell import to_standard
 from hansa.config.toml import tables_of
 from hansa.core.privacy.claim import DPClaim
 from hansa.errors import ConfigError
+from hansa.plan.resolved import omit_defaults
 from hansa.privacy.statement import Statement
 
 _NUMBER: Final = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?")
@@ -51,9 +51,9 @@ def is_default_added_since(name: str, approved: str | None, current: str | None,
 
     Args:
         name, approved, current: the term, with its text in the approval and in the offer; None where it is absent.
-        plan: the offered plan's canonical text, which omits every default.
+        plan: the offered plan's resolved text.
     """
-    stated = _list_singly(tables_of(plan))
+    stated = _list_singly(omit_defaults(tables_of(plan)))
     if approved is None:
         return name not in stated
 
@@ -78,7 +78,7 @@ def _omit_added(current: Any, approved: Any, stated: Any) -> Any:
 
 
 def _list_singly(tables: Mapping[str, Any]) -> dict[str, Any]:
-    settings = to_standard(tables)
+    settings = dict(tables)
     for part in ("protocol", "learner"):
         settings.update(_flatten(part, settings.pop(part, {})))
         settings.update(_split_arguments(f"{part}.args", settings.get(f"{part}.args", ())))

@@ -127,6 +127,6 @@ def _find_colluding_fraction(plan: Described) -> float:
     """Return the fraction of clients whose collusion the plan's secure sum withstands."""
     fractions = []
     for stage in plan.summary.stages:
-        _, fraction = stage.find_number("max_colluding_fraction")
+        fraction = stage.numbers.get("max_colluding_fraction")
         fractions.append(fraction or 0.0)
     return max(fractions, default=0.0)

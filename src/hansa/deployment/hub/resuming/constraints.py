@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from hansa.config.registry import standard_name
-from hansa.config.toml import respell_text, tables_of
+from hansa.config.toml import tables_of
 from hansa.core.terms import share_of
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS
 from hansa.deployment.wire.worker_messages import Described
@@ -34,7 +33,7 @@ class Minimum(NamedTuple):
 def find_constraint(plan: Described) -> Constraint | None:
     """Return what ties a started run of this plan to its parties, or None if they may change freely."""
     name = _get_protocol_name(plan)
-    settings = get_table(tables_of(respell_text(plan.plan, "standard")), "protocol")
+    settings = get_table(tables_of(plan.plan), "protocol")
 
     if sum(role.owns for role in plan.roles.values()) > 1:
         return Constraint("each site of a vertical run holds its own columns and its own part of the state")
@@ -55,7 +54,7 @@ def find_constraint(plan: Described) -> Constraint | None:
         return Constraint("its sampling weights refer to the sites by position")
     if get_table(settings, "evaluation").get("held_out_clients"):
         return Constraint("its held-out clients would be drawn again, also among those that have trained")
-    if any(standard_name("stages", stage.name) == "secure_groups" for stage in plan.summary.stages):
+    if any(stage.name == "secure_groups" for stage in plan.summary.stages):
         return Constraint("secure_groups would form other groups, and their sums could be subtracted from the earlier")
     if get_table(settings, "attribution").get("method") == "comfedsv":
         return Constraint("comfedsv values only the sites of the first round", allows_leaving=True)
@@ -85,7 +84,7 @@ def find_minimum(plan: Described, *, has_checkpoint: bool) -> Minimum:
 
 
 def _get_protocol_name(plan: Described) -> str:
-    return standard_name("protocols", plan.summary.protocol)
+    return plan.summary.protocol
 
 
 def _get_name(component: object) -> object:

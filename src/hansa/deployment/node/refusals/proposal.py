@@ -20,7 +20,6 @@ import tomlkit
 from tomlkit.exceptions import TOMLKitError
 
 from hansa.config import registry
-from hansa.config.spellings import renames_of
 from hansa.deployment.bundles.admission import explain_disabled
 from hansa.deployment.guard.offer_checks import list_offer_obstacles, select_policy
 from hansa.deployment.guard.policy.comparison import list_relaxed_settings
@@ -161,7 +160,6 @@ def _list_missing_entries(setting: str, policy: Policy, offer: Offer, plan: Desc
 
     listed = getattr(policy, setting)
     if setting in ("protocols", "learners"):
-        requested = [registry.standard_name(setting, name) for name in requested]
         listed = policy.list_methods(setting)
 
     for name in requested:
@@ -213,11 +211,12 @@ def _grant(document: Any, text: str, policy: Policy, offer: Offer, plan: Describ
 
     if not affects_others:
         extended = {key: [*getattr(scope, key), name] for key, name in missing.items()}
-        _assign(table if index is None else table["rules"][index], {**extended, **values})
+        granting_table = table if index is None else table["rules"][index]
+        granting_table.update({**extended, **values})
         return
 
     rule = {} if index is None else tomllib.loads(text)["policy"]["rules"][index]
-    _assign(rule, {"submitters": [offer.submitter], "data": [offer.data], **values})
+    rule.update({"submitters": [offer.submitter], "data": [offer.data], **values})
     if policy.rules:
         table["rules"].insert(len(policy.rules) if index is None else index, rule)
     else:
@@ -228,10 +227,3 @@ def _find_rule(policy: Policy, offer: Offer, plan: Described) -> int | None:
     """Return the index of the rule that applies to an offer; None if none does."""
     selected = policy.select(offer.data, offer.submitter, plan.summary.protocol)
     return None if selected is policy else policy.variants.index(selected)
-
-
-def _assign(table: Any, values: Mapping[str, Any]) -> None:
-    """Set values in a table, in the spelling that it already uses."""
-    for name, value in values.items():
-        former = renames_of(Policy).former(name)
-        table[former if former in table else name] = value

@@ -13,7 +13,7 @@ from difflib import unified_diff
 from typing import Final
 
 from hansa.config.checkpoints.names import is_pinned, list_pinned
-from hansa.config.toml import inline, respell_text
+from hansa.config.toml import inline
 from hansa.core.escaping import unmistakable
 from hansa.core.initial_model import SCHEME
 from hansa.core.plurals import format_count
@@ -388,7 +388,7 @@ def list_plan_lines(request: PendingRun) -> list[str]:
 
 
 def _format_plan(text: str) -> str:
-    return abbreviate_plan(respell_text(text, "standard"))
+    return abbreviate_plan(text)
 
 
 def _format_time(seconds: float) -> str:

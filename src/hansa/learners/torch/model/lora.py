@@ -21,7 +21,6 @@ from typing import Any, Literal, final
 import torch
 
 from hansa.config import registry, validation
-from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, MissingExtra
@@ -39,7 +38,6 @@ from hansa.learners.torch.model.hub_kernels import disable_hub_kernels
 
 
 @final
-@accepts_former_spellings
 @dataclass(frozen=True, kw_only=True)
 class LoRA:
     """A pretrained transformer with LoRA adapters, for use as the model of :class:`hansa.learners.Torch`.
