@@ -184,7 +184,7 @@ def test_no_subtraction_recovers_a_withheld_count(hide_empty_cells):
     rules = Criteria(min_rows=5, hide_empty_cells=hide_empty_cells)
     for parts in itertools.product((0, 1, 4, 30), repeat=5):
         counts = np.array([sum(parts), *parts], float)
-        withheld = flow.find_withheld(RowCounts(counts, counts, np.zeros(0)), rules)
+        withheld = flow.find_withheld(RowCounts(counts, counts), rules)
         is_small = 0 < counts[USED] < 5 or (counts[USED] == 0 and hide_empty_cells)
         assert withheld.any() == withheld[USED] == is_small
 

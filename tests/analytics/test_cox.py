@@ -281,7 +281,8 @@ def test_model_by_site_sends_nothing_per_time():
     state = query.first()
     while isinstance(state, dict):
         sizes = [np.prod(shape) for name, shape in query.shapes(state).items() if name not in ENCODED_SUMS]
-        assert max(sizes) <= 2 * 2 and "times" not in state
+        # The largest is the information of both coefficients and their trends, for the test of proportional hazards.
+        assert max(sizes) <= 4 * 4 and "times" not in state
         by_party = [query.sums(table, state) for table in tables]
         state = query.next(state, {name: sum(1.0 * sums[name] for sums in by_party) for name in by_party[0]})
 

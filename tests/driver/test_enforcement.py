@@ -14,6 +14,7 @@ from hansa.aggregation import Contribution
 from hansa.analytics import Analysis, Histogram
 from hansa.analytics.analysis import Question
 from hansa.analytics.disclosure.output_checks import PublicState
+from hansa.analytics.rounds.setup import CHECKER_ROUNDS
 from hansa.core.disclosure import DisclosureRules, OutputChecker
 from hansa.core.examples import Examples
 from hansa.core.protocol import Withdraw
@@ -41,6 +42,8 @@ NAMES = list(DATA.names)
 MODEL = Softmax().init(Key.root(0), DATA.example)
 OTHER_MODEL = MODEL.replaced(MODEL.flat + 1)
 CLASSES = Histogram("target", (0.5, 1.5))
+CHECKED_QUERY = range(5, 5 + 2 + 2 * CHECKER_ROUNDS)
+"""The query's wire numbers under a secure sum, where they have room for the output checker."""
 
 
 def call_each_once(fed):
@@ -108,7 +111,7 @@ CALLS = [
     pytest.param("replies", ask(3), "Contribution", id="query"),
     pytest.param("sums", train(1), "Keys", id="secure-train"),
     pytest.param("sums", evaluate(2), "MetricNames", id="secure-evaluate"),
-    pytest.param("sums", ask(4, tallies=True), "Keys", id="secure-query"),
+    pytest.param("sums", ask(CHECKED_QUERY[-1], tallies=True), "Keys", id="secure-query"),
 ]
 
 
@@ -139,7 +142,7 @@ def test_new_attempt_may_take_up_the_interrupted_call_once(visibility, call, rep
         (train(1), train(1, OTHER_MODEL)),
         (train(1), train(1, steps=1)),
         (evaluate(2), evaluate(2, OTHER_MODEL)),
-        (ask(3, tallies=True), ask(3)),
+        (ask(CHECKED_QUERY[0], tallies=True), ask(CHECKED_QUERY[0])),
     ],
 )
 def test_resuming_buys_no_new_call(first, changed):
@@ -161,7 +164,12 @@ def test_new_attempt_cannot_return_to_an_earlier_round():
 
 @pytest.mark.parametrize(
     "call",
-    [train(1, quorum=3), ask(3, tallies=True, quorum=3), ask(3, tallies=True, parties=8), train(1, batch_size=1)],
+    [
+        train(1, quorum=3),
+        ask(CHECKED_QUERY[0], tallies=True, quorum=3),
+        ask(CHECKED_QUERY[0], tallies=True, parties=8),
+        train(1, batch_size=1),
+    ],
 )
 def test_party_refuses_other_terms_than_the_plans(call):
     client = Client(make_full_plan("sums"))
@@ -172,7 +180,7 @@ def test_party_refuses_other_terms_than_the_plans(call):
 def test_query_needs_all_parties_even_if_training_does_not():
     client = Client(make_plan(rounds=1, evaluations=1, queries={"classes": CLASSES}, visibility="sums", quorum=0.75))
     assert client.answer(train(1, quorum=3)) == ["Keys"]
-    assert client.answer(ask(3, tallies=True, quorum=3)) == []
+    assert client.answer(ask(CHECKED_QUERY[0], tallies=True, quorum=3)) == []
 
 
 def test_request_for_the_plain_model_has_no_effect_under_sums():

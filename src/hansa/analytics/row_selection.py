@@ -9,7 +9,6 @@ from typing import TypeAlias, final
 import numpy as np
 
 from hansa.analytics.table import Table
-from hansa.core.disclosure.tallies import count_people
 from hansa.core.tensor import Array
 
 AnswerColumns: TypeAlias = Mapping[str, Sequence[float]]
@@ -38,14 +37,11 @@ class RowSelection:
 
     Args:
         filters: the reasons for leaving rows out, other than a weight of zero. A row counts for the first that applies.
-        subsets: each returns the mask of some used rows whose number the answer may show. If only a few used rows are
-            outside one of them, the number of used rows is withheld.
         is_total_revealing: given the answer's columns, the number of used rows and ``min_rows``, returns whether that number would
             reveal a count which the answer suppresses.
     """
 
     filters: Sequence[RowFilter] = ()
-    subsets: Sequence[Callable[[Table], Array]] = ()
     is_total_revealing: Callable[[AnswerColumns, int, int], bool] | None = None
 
     def apply_filters(self, table: Table) -> Array:
@@ -54,14 +50,6 @@ class RowSelection:
         for row_filter in self.filters:
             is_kept &= row_filter.keeps(table)
         return is_kept
-
-    def count_outside_subsets(self, table: Table, is_used: Array) -> Array:
-        """Return, for each subset, the number of people who have a used row outside it."""
-        outside = np.zeros(len(self.subsets))
-        for index, subset in enumerate(self.subsets):
-            if subset is not _find_all_rows:
-                outside[index] = count_people(table.persons, is_used & ~subset(table))
-        return outside
 
 
 def has_suppressed_value(columns: AnswerColumns, rows_used: int, min_rows: int) -> bool:
@@ -112,10 +100,4 @@ def select_available_cases(names: Sequence[str]) -> RowSelection:
         return np.asarray(table.find_numbers(names).any(axis=1))
 
     any_value = RowFilter("missing values in all of the columns", find_any_value)
-
-    # A machine of 0.4.0 expects the count of one subset for each column.
-    return RowSelection([any_value], subsets=[_find_all_rows] * len(names))
-
-
-def _find_all_rows(table: Table) -> Array:
-    return np.ones(len(table), bool)
+    return RowSelection([any_value])

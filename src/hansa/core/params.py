@@ -23,7 +23,7 @@ _ENCODED_DTYPES: Final = frozenset(np.dtype(code).name for code in "?bhiqBHIQefd
 _BASE_MARK: Final = b"base is omitted."
 _BASE_MARK_BYTES: Final = slice(7, 135, 8)
 """Where a fingerprint holds the mark: the lowest byte of each float64 of its sketch. Sketches are compared up to
-rounding, so a peer of release 0.2.0 accepts a marked fingerprint."""
+rounding, so the mark does not change a comparison."""
 
 
 def mark_base_omitted(fingerprint: bytes) -> bytes:

@@ -171,7 +171,7 @@ class PrivacyBudget(RecordsSettings, Budget):
         Raises:
             ConfigError: the plan cannot meet the budget.
         """
-        if self.evaluation_share == 0:  # the plan's text then omits the setting, so that earlier releases can read it
+        if self.evaluation_share == 0:  # the plan's text then omits the setting
             unshared = replace(self, evaluation_share=None)
             return {"privacy": unshared, **unshared.kept_by(plan)}
 

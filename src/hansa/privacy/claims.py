@@ -70,7 +70,7 @@ _BUNDLED_MODEL: Final = (
 )
 _EXPERIMENTER_METRICS: Final = (
     "test metrics, and the best round or early stop that they select: a simulation computes them exactly from the"
-    " clients' held-out rows, as the experimenter's view; nodes (0.3.0 or later) report none, and a hub uses its own"
+    " clients' held-out rows, as the experimenter's view; nodes report none, and a hub uses its own"
     " test set"
 )
 _SIMULATED_METRICS: Final = (

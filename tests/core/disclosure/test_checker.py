@@ -107,7 +107,7 @@ def test_cell_with_a_dominant_weight_is_suppressed():
 
 
 def test_subset_may_leave_out_a_few_rows():
-    first_ward = Subset("rows", lambda site: site.values == 0, excluded=lambda site: site.values != 0)
+    first_ward = Subset("rows", lambda site: site.values == 0)
     assert pool(POOLED, [first_ward], [make_site(40, 5)])["rows"] == 40
     assert pool(POOLED, [first_ward], [make_site(40, 4)])["rows"] == 40
 

@@ -8,7 +8,6 @@ from torch import nn
 
 import hansa as hs
 from hansa.aggregation import Contribution
-from hansa.horizontal.engine import client, round
 from hansa.testing.interception import tampered
 
 ONE, TWO = (hs.data.local({name: {} for name in names}, loader=lambda split: [None]) for names in ("a", "ab"))
@@ -52,12 +51,6 @@ def test_run_equals_centralized_adam(dtype):
 def test_workers_and_resume_stay_exact(tmp_path):
     hs.simulate(make_plan(rounds=2), ONE, folder=tmp_path, workers=2).raise_if_failed()
     assert measure_error(hs.simulate(make_plan(), ONE, folder=tmp_path, resume=True).raise_if_failed()) == 0
-
-
-@pytest.mark.parametrize("old_peer", [client, round])
-def test_peer_that_only_knows_updates_differs_by_rounding(old_peer, monkeypatch):
-    monkeypatch.setattr(old_peer, "can_send_model", lambda *_: False)
-    assert 0 < measure_error(hs.simulate(make_plan(rounds=1), ONE).raise_if_failed(), rounds=1) < 1e-6
 
 
 def test_clip_still_bounds_the_update():

@@ -1,12 +1,15 @@
 """Settings of boosted trees that a plan may leave out."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
 import hansa as hs
 from hansa.core.rng import Key
 from hansa.deployment.wire.data_shape import shape_of
-from hansa.horizontal.gbdt import setup, summation
+from hansa.horizontal.gbdt import setup
+from hansa.horizontal.gbdt.compact import make_mask
 from hansa.learners import BoostedTrees
 from tests.horizontal.gbdt.tables import load_plan, write_sites
 
@@ -58,7 +61,7 @@ def test_compact_messages_give_the_same_model(monkeypatch, loss):
     plan = hs.Plan(hs.FederatedGBDT(rounds=2), BoostedTrees(loss), hs.secure_sum())
     compact = hs.simulate(plan, data)
 
-    monkeypatch.setattr(summation, "OFFER_KEY", "unknown to the clients")
+    monkeypatch.setattr("hansa.horizontal.gbdt.server.compact", SimpleNamespace(MASK_KEY="unused", make_mask=make_mask))
     monkeypatch.setattr(setup, "_WIDE_TABLE", 1000)
     full = hs.simulate(plan, data)
 

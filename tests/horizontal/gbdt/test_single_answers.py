@@ -1,13 +1,11 @@
 """A client ends a sum of histograms with its only answer, and the trees are those of a plaintext run."""
 
 from dataclasses import replace
-from itertools import cycle
 
 import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.horizontal.gbdt import single_answers
 from hansa.learners import BoostedTrees
 from hansa.simulation import Crash, FaultPlan
 
@@ -38,16 +36,6 @@ def test_only_the_setup_excuses_clients(loss):
 
     assert count_unexcused(run) == run.traffic["Masked"].messages - run.traffic["BinTask"].messages > 0
     assert run.params.equals(simulate_plaintext(learner).params)
-
-
-def test_all_clients_are_excused_if_one_does_not_know_the_offer(monkeypatch):
-    knows_offer = cycle([True, True, False])
-    accept = single_answers.make_acceptance
-    monkeypatch.setattr(single_answers, "make_acceptance", lambda task: accept(task) * next(knows_offer))
-    run = simulate()
-
-    assert count_unexcused(run) == 0
-    assert run.params.equals(simulate_plaintext().params)
 
 
 @pytest.mark.slow

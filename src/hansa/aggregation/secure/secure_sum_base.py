@@ -78,11 +78,8 @@ Take: TypeAlias = Callable[[str, M], str | None]
 Enough: TypeAlias = Callable[[], bool]
 """Returns whether a phase may end before all clients have responded."""
 
-VERSION_HINT: Final = (
-    "either the server has sent that party other settings for this sum, or the party runs a Hansa before 0.3, whose"
-    " secure aggregation thresholds are unsafe and which it must upgrade"
-)
-"""Key signatures use label version 2. Earlier releases use version 1, so neither side accepts the other's keys."""
+SETTINGS_HINT: Final = "the server may have sent that party other settings for this sum"
+"""The likely cause if a key's signature is invalid."""
 NORM_TOLERANCE: Final = 1e-4
 """The relative tolerance on the clip norm, for float32 rounding error at an honest client."""
 _ROUNDING_TAIL: Final = 12.0
@@ -635,7 +632,7 @@ def check_roster(
         try:
             me.verify(name, label, context.binding() + b"".join(client_keys), signature)
         except IdentityError:
-            reject(f"'{name}' did not sign these keys for this round and model; {VERSION_HINT}")
+            reject(f"'{name}' did not sign these keys for this round and model; {SETTINGS_HINT}")
 
 
 def check_consistency(
@@ -819,7 +816,7 @@ class ServerRound:
         try:
             self.me.verify(sender, label, signed, signature)
         except IdentityError as error:
-            return f"{error}; {VERSION_HINT}"
+            return f"{error}; {SETTINGS_HINT}"
 
         try:
             for key in keys:

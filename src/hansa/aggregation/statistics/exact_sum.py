@@ -126,7 +126,7 @@ class ExactSum:
         integers: whether all values are integers.
         has_noise: whether those integers include the party's share of DP noise.
         may_omit_recovery: whether SecAgg may omit its dropout recovery if the quorum needs every party. It then takes two
-            round trips instead of five. No release before 0.4.0 can do so. A sum with session keys never has that recovery.
+            round trips instead of five. A sum with session keys never has that recovery.
     """
 
     aggregation: Aggregation[Any, Any]
@@ -263,7 +263,7 @@ class ExactSum:
     def _make_context(self, me: Party) -> RoundContext:
         """Return the round context that the pipeline expects."""
         # The number of parties sets the radix of the limbs. A party that was told another number would contribute at
-        # another scale, by which the server could separate its values. The usual number is left out, as 0.3.0 does.
+        # another scale, by which the server could separate its values. The usual number needs no entry.
         told = self.told
         if self._encoding is not None and self.parties != len(me.roster.get("client", ())):
             told = {**told, "parties": Tensor(np.array([self.parties], np.int64))}

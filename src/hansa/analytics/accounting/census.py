@@ -30,7 +30,6 @@ from hansa.presentation.accounting import Accounting, Exclusion
 
 _ROWS: Final = "@rows"
 _PEOPLE: Final = "@people"
-_PEOPLE_OUTSIDE: Final = "@people outside"
 _WITHHELD: Final = "@withheld"
 _CONTRIBUTES: Final = "@contributes"
 _ABSENT_LABELS: Final = "@absent labels"
@@ -65,7 +64,6 @@ class Census:
             _ROWS: by_step,
             _PEOPLE: by_step,
             _WITHHELD: by_step,
-            _PEOPLE_OUTSIDE: (self.slots, len(self.flow.selection.subsets)),
             _CONTRIBUTES: (),
             _ABSENT_LABELS: (len(self.labels),),
             **self.coding.shapes,
@@ -91,12 +89,7 @@ class Census:
             counts.rows[READ] = 0  # the rows read would double the sensitivity, and follow from the rest
             return {_ROWS: self._place_in_slot(counts.rows, table.position)}
 
-        if judges_locally:
-            withheld = self.flow.find_withheld(counts, rules)
-            people_outside = np.zeros(len(counts.people_outside))
-        else:
-            withheld = np.zeros(self.flow.size, bool)
-            people_outside = counts.people_outside
+        withheld = self.flow.find_withheld(counts, rules) if judges_locally else np.zeros(self.flow.size, bool)
 
         # If empty cells are hidden, a site with one usable row must look like a site with none.
         min_people = rules.min_rows if rules.hide_empty_cells else 1
@@ -113,7 +106,6 @@ class Census:
             _ROWS: self._place_in_slot(counts.rows * is_shown, table.position),
             _PEOPLE: self._place_in_slot(counts.people * is_shown, table.position),
             _WITHHELD: self._place_in_slot(withheld.astype(np.float64), table.position),
-            _PEOPLE_OUTSIDE: self._place_in_slot(people_outside, table.position),
             _CONTRIBUTES: np.array(float(counts.people[USED] >= min_people)),
             _ABSENT_LABELS: is_absent,
             **coding_sums,
@@ -147,7 +139,7 @@ class Census:
             return rows
 
         for slot in range(self.slots):
-            counts = RowCounts(rows[slot], np.rint(total[_PEOPLE][slot]), np.rint(total[_PEOPLE_OUTSIDE][slot]))
+            counts = RowCounts(rows[slot], np.rint(total[_PEOPLE][slot]))
             withheld_by_sites = total[_WITHHELD][slot] > 0.5
             rows[slot, withheld_by_sites | self.flow.find_withheld(counts, rules)] = np.nan
         return rows

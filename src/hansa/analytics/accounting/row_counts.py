@@ -19,7 +19,6 @@ import numpy as np
 from hansa.analytics.row_selection import RowSelection
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Criteria
-from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.tensor import Array
 from hansa.errors import DataError
@@ -36,12 +35,10 @@ class RowCounts(NamedTuple):
     Args:
         rows: the rows of each step.
         people: the people among them, by whose number a count is judged.
-        people_outside: for each of the query's subsets, the people who have a used row outside it.
     """
 
     rows: Array
     people: Array
-    people_outside: Array
 
 
 @final
@@ -114,8 +111,7 @@ class RowFlow:
         if source.persons is not None:
             people = [count_people(step_table.persons, mask) for step_table, mask in steps]
 
-        outside = self.selection.count_outside_subsets(table, is_used)
-        return RowCounts(np.array(rows, float), np.array(people, float), outside)
+        return RowCounts(np.array(rows, float), np.array(people, float))
 
     def find_withheld(self, counts: RowCounts, rules: Criteria) -> Array:
         """Return the mask of the counts that may not be shown under the output checker's ``rules``."""
@@ -127,6 +123,4 @@ class RowFlow:
             last_large_step = np.flatnonzero(~is_few).max(initial=READ)
             withheld[last_large_step:] = True
 
-        if find_small_cells(counts.people_outside, rules.min_rows).any():
-            withheld[[READ, USED]] = True
         return withheld

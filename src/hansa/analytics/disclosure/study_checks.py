@@ -58,13 +58,11 @@ def _declare_cohorts(study: StudyOutline) -> list[Support[Table]]:
     They are judged apart, because each can be subtracted from the wider set of rows around it.
     """
     first_selection = len(study.criteria) - study.selections
-    count_excluded = partial(_count_excluded_people, criteria=range(first_selection))
-    supports: list[Support[Table]] = [Cohort("cohort", count_excluded, is_fixed=True, guards_inference=True)]
+    supports: list[Support[Table]] = [Cohort("cohort", is_fixed=True, guards_inference=True)]
 
     for index in range(first_selection, len(study.criteria)):
-        count_excluded = partial(_count_excluded_people, criteria=[index])
         description = f"the selection {study.criteria[index]}"
-        supports.append(Cohort(f"selection/{index}", count_excluded, description, is_fixed=True, guards_inference=True))
+        supports.append(Cohort(f"selection/{index}", description, is_fixed=True, guards_inference=True))
 
     # The narrowest comes first, since the rows that are too few are its own.
     return supports[::-1]
@@ -79,13 +77,6 @@ def _declare_sites(subset: Subset[Table]) -> Support[Table]:
         is_fixed=subset.is_fixed,
         guards_inference=True,
     )
-
-
-def _count_excluded_people(table: Table, criteria: Sequence[int]) -> int:
-    attrition = table.attrition
-    if attrition is None:
-        return 0
-    return count_people(attrition.before.persons, np.isin(attrition.excluded_by, criteria))
 
 
 def _count_contributors(table: Table, names: Sequence[str], unsummed: Collection[str]) -> Array:

@@ -84,7 +84,7 @@ class Design(msgspec.Struct, frozen=True):
         prefixes: for each column under discovery, the hash prefixes that are no small cell.
         depth: their length in bytes.
         remarks: sentences for the answer.
-        has_votes: whether the spell stage has the votes, which a party of 0.3.0 cannot cast.
+        has_votes: whether the spell stage has the votes on spellings.
         first_bytes: if the spell stage's hashes are guessed, each column's prefixes after the first round of the search.
         exclusions: the rules by which a model leaves out a few people, in the order in which they apply.
         rare_factors: the columns whose rare levels will refuse a model, once its other rare terms are known too.
@@ -300,7 +300,7 @@ class FactorQuery(Query):
         return np.where(get_weights(table)[:, None] > 0, np.column_stack(columns), -1)
 
     def _declare_rows(self, design: Design, *, parameters: int = 0, min_local_rows: int = 1) -> Subset[Table]:
-        """Return the support of sums over the rows that the query covers, with those of other levels as the complement."""
+        """Return the support of sums over the rows that the query covers."""
 
         def find_covered(table: Table) -> Array:
             mask, _, _ = self._select_rows(table, design)
@@ -309,7 +309,6 @@ class FactorQuery(Query):
         return Subset(
             "rows",
             find_covered,
-            excluded=lambda table: self._find_complete_rows(table, design) & ~find_covered(table),
             parameters=parameters,
             levels=_count_most_levels(design),
             min_local_rows=min_local_rows,
@@ -404,9 +403,6 @@ class FactorQuery(Query):
         return complete if weights is None else complete & (weights > 0)
 
     def _read_design(self, state: State) -> Design:
-        # A checkpoint of 0.2.0 has no design, and its query starts again.
-        if "design" not in state:
-            state = self.first()
         return msgspec.json.decode(state["design"].tobytes(), type=Design)
 
     def _list_undeclared(self) -> list[str]:

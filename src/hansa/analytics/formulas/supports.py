@@ -38,16 +38,11 @@ def declare_domain(computed: Sequence[Arithmetic]) -> list[Support[Table]]:
     def find_defined(table: Table) -> Array:
         return np.asarray(np.isfinite([arithmetic.evaluate(table) for arithmetic in computed]).all(axis=0))
 
-    def find_undefined(table: Table) -> Array:
-        operands = table.columns([name for arithmetic in computed for name in arithmetic.columns])
-        return np.asarray(np.isfinite(operands).all(axis=1) & ~find_defined(table))
-
     description = "rows for which the formula is defined"
     return [
         Subset[Table](
             "domain",
             find_defined,
-            excluded=find_undefined,
             description=description,
             is_fixed=True,
             guards_inference=True,

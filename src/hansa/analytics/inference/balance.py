@@ -258,7 +258,7 @@ class Balance(Groupable, Weightable, FactorQuery):
         return supports
 
     def _declare_listed_rows(self, design: Design, name: str) -> Support[Table]:
-        """Return the support of the rows that have one of a column's levels, with its other values as the complement."""
+        """Return the support of the rows that have one of a column's levels."""
 
         def find_listed(table: Table) -> Array:
             return np.asarray(encode_levels(table, name, design.levels[name]) >= 0)
@@ -267,7 +267,6 @@ class Balance(Groupable, Weightable, FactorQuery):
             f"rows/{name}",
             find_listed,
             description=f"rows with a level of '{name}'",
-            excluded=lambda table: table.read_column(name).valid & ~find_listed(table),
             levels=len(design.levels[name]),
         )
 

@@ -5,7 +5,7 @@ their exact times. A Newton round pools that sum, its gradient and its informati
 last round pools what the robust errors, the test of proportional hazards and the concordance need.
 
 For that test, the public state has a ``clock``: the pooled mean and standard deviation of the event times. The
-entry ``extended`` asks for its sums, which a party of 0.4.0 cannot send.
+entry ``extended`` asks for its sums, in the last round.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def get_step_shapes(size: int) -> dict[str, tuple[int, ...]]:
 def get_residual_shapes(state: State, *, robust: bool) -> dict[str, tuple[int, ...]]:
     """Return the shapes of :func:`sum_residuals`."""
     size = len(state["at"])
-    shapes: dict[str, tuple[int, ...]] = {"pairs": (wide_sums.FLOAT_LIMBS, 2), "trend": (1, size)}
+    shapes: dict[str, tuple[int, ...]] = {"pairs": (wide_sums.FLOAT_LIMBS, 2)}
     if robust:
         shapes["meat"] = (size, size)
     if "extended" in state:
@@ -56,7 +56,7 @@ def declare_event_times(label: str, read: Callable[[Table], CoveredRows]) -> Sup
         rows = covered.follow_up
         return covered.spread(np.where(rows.died, rows.time, np.nan)[:, None], np.nan)
 
-    covers = ("event times", "trend", SCORE, INFORMATION, MEAT)
+    covers = ("event times", SCORE, INFORMATION, MEAT)
     return Variation("event times", [label], read_event_times, covers=covers, is_required=False, is_fixed=True)
 
 
@@ -89,7 +89,6 @@ def sum_residuals(
 
     Returns:
         pairs: the weight of the concordant and of the comparable pairs, as limbs.
-        trend: the second half of the extended model's score, which a server of 0.4.0 reads; zero without a clock.
         others: the sums of the module ``proportional_hazards``, and with ``robust`` its meats, by the rows' ``clusters``.
     """
     beta = state["at"]
@@ -103,15 +102,13 @@ def sum_residuals(
     rows_at_risk, sets, axis = _sum_risk_sets(x, rows, state, is_efron)
     hazards = {"hazards": partial_likelihood.tabulate_hazards(sets, len(beta))}
 
-    if "clock" in state:
+    if "extended" in state:
         times = proportional_hazards.standardize_times(cox_grid.to_times(grid, axis.times), state)
         derivatives = proportional_hazards.extend_derivatives(
             lambda power: partial_likelihood.differentiate_locally(sets, rows_at_risk, beta, times**power)
         )
-        sums["trend"] = derivatives[SCORE][:, len(beta) :]
-        if "extended" in state:
-            sums.update(derivatives)
-            hazards["timed hazards"] = partial_likelihood.tabulate_hazards(sets, len(beta), times)
+        sums.update(derivatives)
+        hazards["timed hazards"] = partial_likelihood.tabulate_hazards(sets, len(beta), times)
 
     if robust:
         if clusters is not None:

@@ -2,7 +2,7 @@
 
 Rounding the times up to the merged ones would bias the model, because a row that leaves early would count for a whole
 interval. So each row counts by the fraction of the interval in which it is at risk, which gives the estimates of a
-piecewise exponential model. The state then has the entry ``starts``. Only a run with a machine of 0.4.0 rounds up.
+piecewise exponential model. The state then has the entry ``starts``.
 """
 
 from __future__ import annotations

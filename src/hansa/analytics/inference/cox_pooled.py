@@ -8,9 +8,9 @@ The public state describes the risk sets with these entries:
     wide            whether the sums are sent as limbs (see the module ``wide_sums``)
     clock           the centre and the scale of the times, if the parties send the sum for the test of proportional hazards
     hazards         for the sandwich round, each set's hazard and mean covariates
-    timed hazards   the same, multiplied by the standardized time, if the parties send the sum for the robust test
+    timed hazards   the same, multiplied by the standardized time, for the robust test
 
-The names of the sums are those that release 0.3.0 sends, so they cannot change. A sum of 0/1 flags, such as ``overflow``,
+A sum of 0/1 flags, such as ``overflow``,
 counts the parties that set the flag, and is compared with 0.5 because the aggregation may round.
 
 Reference: Lu et al., "WebDISCO: a web service for distributed Cox model learning without patient-level data sharing",
@@ -89,8 +89,8 @@ def start_fit(state: State, by_stratum: Sequence[EventCounts], *, is_efron: bool
 
 
 def get_axis(state: State) -> Axis:
-    """Return the risk sets. The state of an earlier release has no strata."""
-    return Axis(state.get("strata", np.zeros(len(state["times"]), np.int64)), state["times"])
+    """Return the risk sets."""
+    return Axis(state["strata"], state["times"])
 
 
 def get_shapes(state: State) -> dict[str, tuple[int, ...]]:

@@ -555,7 +555,7 @@ class Regression(ClusteredModel):
         """Return the number of rows and events, and the measures of fit, none of which includes a penalty."""
         weight = float(state["weight"])
         notes = {"rows": float(np.rint(total["rows"]))}
-        if self.family != "linear" and "mean" in state:  # a checkpoint of 0.3.0 lacks it
+        if self.family != "linear":
             name = "events" if weight == notes["rows"] else "weighted_events"
             notes[name] = float(f"{state['mean'] * weight:.12g}")
 

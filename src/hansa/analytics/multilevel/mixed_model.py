@@ -275,7 +275,6 @@ class MixedModel(RandomInterceptModel):
         site_rows = replace(
             self._declare_rows(design),
             name="site rows",
-            excluded=None,
             levels=0,
             is_local=self._is_by_site,
             is_local_if_strict=True,

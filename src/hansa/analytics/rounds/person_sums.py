@@ -17,9 +17,7 @@ from hansa.core.table import IN_COHORT, Table
 from hansa.core.tensor import Array
 from hansa.privacy.persons import count_own_rows
 
-PERSONS_COUNT_ONCE: Final = (
-    "At a site of release 0.5 or later with a person column, each person counts once, as the average of their rows."
-)
+PERSONS_COUNT_ONCE: Final = "At a site with a person column, each person counts once, as the average of their rows."
 """The answer's remark on what was bounded. The server does not know which sites name their persons."""
 
 

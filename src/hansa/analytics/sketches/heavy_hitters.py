@@ -248,7 +248,6 @@ class HeavyHitters(Groupable, Weightable):
             "rows",
             has_value,
             description="rows with a value",
-            excluded=lambda table: has_value(table) & (find_indices(table) == _NO_MATCH),
             levels=len(self.values),
             guards_inference=True,
         )

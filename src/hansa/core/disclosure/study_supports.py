@@ -25,23 +25,21 @@ class Cohort(Support[Source]):
     """The rows that a plan's criteria select. They must not be few.
 
     Args:
-        count_excluded: returns the number of people with a row that the criteria exclude. Only a server of 0.4.0 judges it.
         description: the rows, as an error names them.
     """
 
-    count_excluded: Callable[[Source], int]
     description: str = "the cohort"
 
     @property
     def tally_shape(self) -> tuple[int, ...]:
-        return (2,)
+        return (1,)
 
     def tally(self, source: Source) -> Array:
         included = count_people(source.persons, np.ones(len(source), bool))
-        return np.array([included, self.count_excluded(source)], np.float64)
+        return np.array([included], np.float64)
 
     def assess(self, tally: Array, criteria: Criteria) -> Array:
-        included, _ = np.rint(tally)
+        (included,) = np.rint(tally)
 
         # An empty cohort must look like a small one, or a filter could test whether anyone has a value.
         if included < criteria.min_rows:
@@ -57,8 +55,7 @@ class Cohort(Support[Source]):
         return self.assess(tally, criteria)
 
     def censor(self, tally: Array, finding: Array) -> Array:
-        included, _ = tally
-        return np.array([included, 0.0])
+        return tally
 
 
 @final

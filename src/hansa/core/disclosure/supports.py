@@ -182,8 +182,6 @@ class Subset(Support[Source]):
     Args:
         rows: returns the mask of the rows.
         description: the rows, as an error names them.
-        excluded: returns the mask of the complement: the rows that the plan's levels or groups leave out. Only a server
-            of 0.4.0 judges their number.
         parameters: the number of parameters that are fitted to the rows.
         derived_terms: the largest number of variables and weighted sums that the whole plan derives from one of its columns.
         levels: the largest number of levels of a categorical column.
@@ -194,7 +192,6 @@ class Subset(Support[Source]):
     rows: Callable[[Source], Array]
     _: KW_ONLY
     description: str = "complete rows"
-    excluded: Callable[[Source], Array] | None = None
     parameters: int = 0
     derived_terms: int = 0
     levels: int = 0
@@ -203,16 +200,14 @@ class Subset(Support[Source]):
 
     @property
     def tally_shape(self) -> tuple[int, ...]:
-        return (tallies.CELL_TALLIES + 1,)
+        return (tallies.CELL_TALLIES,)
 
     def tally(self, source: Source) -> Array:
         members = np.where(self.rows(source), 0, -1)
-        included = tallies.tally_cells(members, 1, source.persons, source.weights)
-        excluded = 0 if self.excluded is None else tallies.count_people(source.persons, self.excluded(source))
-        return np.append(included, excluded)
+        return tallies.tally_cells(members, 1, source.persons, source.weights).ravel()
 
     def assess(self, tally: Array, criteria: Criteria) -> Array:
-        people, weight, squares, _ = tally
+        people, weight, squares = tally
         people = np.rint(people)
         min_rows = criteria.min_rows
 
@@ -234,7 +229,7 @@ class Subset(Support[Source]):
         return np.asarray(np.inf)
 
     def censor(self, tally: Array, finding: Array) -> Array:
-        return np.append(tally[:-1], 0)  # the number of excluded rows may be small
+        return tally
 
 
 @final

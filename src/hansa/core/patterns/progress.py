@@ -41,7 +41,7 @@ class PooledProgress(Progress, frozen=True):
 
 
 class ProgressWithCodes(Progress, frozen=True):
-    """A round's report in which the reason of a verdict has a code, from protocol 3 on.
+    """A round's report in which the reason of a verdict has a code.
 
     Args:
         details: by contributor, the code of its verdict's reason. A contributor without a code is omitted.
@@ -53,7 +53,7 @@ class ProgressWithCodes(Progress, frozen=True):
 
 
 class PooledProgressWithCodes(PooledProgress, frozen=True):
-    """A round's report with pooled counts in which the reason of a verdict has a code, from protocol 3 on.
+    """A round's report with pooled counts in which the reason of a verdict has a code.
 
     Args:
         details: by contributor, the code of its verdict's reason. A contributor without a code is omitted.
@@ -65,7 +65,7 @@ class PooledProgressWithCodes(PooledProgress, frozen=True):
 
 
 class AssessedProgress(ProgressWithCodes, frozen=True):
-    """The report of a run's last evaluation, from protocol 5 on.
+    """The report of a run's last evaluation.
 
     Args:
         assessments: the model's results on each set of rows, as JSON.
@@ -81,7 +81,7 @@ class AssessedProgress(ProgressWithCodes, frozen=True):
 
 
 class ProgressWithNotes(ProgressWithCodes, frozen=True):
-    """A round's report that has notes, from protocol 7 on.
+    """A round's report that has notes.
 
     Args:
         notes: the single notes that ``note`` joins.
@@ -93,7 +93,7 @@ class ProgressWithNotes(ProgressWithCodes, frozen=True):
 
 
 class PooledProgressWithNotes(PooledProgressWithCodes, frozen=True):
-    """A round's report with pooled counts that has notes, from protocol 7 on.
+    """A round's report with pooled counts that has notes.
 
     Args:
         notes: the single notes that ``note`` joins.
@@ -105,7 +105,7 @@ class PooledProgressWithNotes(PooledProgressWithCodes, frozen=True):
 
 
 class AssessedProgressWithNotes(AssessedProgress, frozen=True):
-    """The report of a run's last evaluation that has notes, from protocol 7 on.
+    """The report of a run's last evaluation that has notes.
 
     Args:
         notes: the single notes that ``note`` joins.

@@ -1,8 +1,7 @@
 """Recognizes a run in which no round trained the model, so that both runtimes can fail it.
 
 A protocol may tolerate a round without enough updates. If every round is like that, its server returns the initial
-model. The verdict follows from the rounds' reports, because a runtime keeps those of all attempts of a resumed run,
-and because a server of an earlier release sends them too.
+model. The verdict follows from the rounds' reports, because a runtime keeps those of all attempts of a resumed run.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ class DPClaim(msgspec.Struct, frozen=True, omit_defaults=True):
         has_public_noise: whether the noise follows from a seed, as in a simulation. The claim then describes what the
             plan would guarantee on nodes, and does not hold for this run.
         example_replace_epsilon: for an example-level add/remove claim, a bound on the epsilon at ``delta`` when one record
-            is replaced by another. It is a field of its own, because policies and earlier releases take
+            is replaced by another. It is a field of its own, because policies take
             ``replace_epsilon`` for a client-level figure.
     """
 

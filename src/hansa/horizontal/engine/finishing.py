@@ -1,7 +1,6 @@
 """The end of a run of scripts: each client gets the final model, and reports how the code after its loop has ended.
 
-The request is an evaluation task with a mark in its broadcast state, so a node of an earlier release can take part. It
-evaluates the model, and its script ends with the run.
+The request is an evaluation task with a mark in its broadcast state.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Removal of the tensors whose role is local from updates, so that they are not sent, compressed or noised.
 
 The aggregation sees a model without them, and the server restores zeros in their place. An algorithm's own personal
-layers, such as FedPer's head, stay in the update as zeros, which peers of release 0.2.0 expect.
+layers, such as FedPer's head, stay in the update as zeros.
 """
 
 from __future__ import annotations

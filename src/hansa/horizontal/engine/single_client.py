@@ -4,8 +4,7 @@ In floating point, ``w0 + (w - w0)`` can differ from ``w`` in the last bit, and 
 amplifies that by orders of magnitude in the next round. A one-client run is how users check a migration against their
 centralized program, so it must not round. The model has the size and dtype of the update, and reveals no more.
 
-The server requests the model through a hint in the task, and the client marks its answer. A peer that knows neither
-(release 0.2.0) therefore still exchanges updates.
+The server requests the model through a hint in the task, and the client marks its answer.
 """
 
 from __future__ import annotations

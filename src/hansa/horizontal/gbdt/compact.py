@@ -7,9 +7,6 @@ the bin edges.
 
 Below the root, no sum exceeds the root's Hessian sum H and row count n. If those are small enough, the request also carries
 the radix n + 1, and a bin's Hessian h and count c share the integer h (n + 1) + c.
-
-Releases before 0.5.0 send every bin, so the server uses this form only if all clients accept it. It makes the offer in
-the setup, and each client that knows the form adds :data:`ACCEPTANCE` to its row count.
 """
 
 from __future__ import annotations
@@ -22,8 +19,6 @@ import numpy as np
 from hansa.core.tensor import Array, Tensor
 from hansa.learners.boosting import kernels
 
-OFFER_KEY: Final = "setup/compact"
-ACCEPTANCE: Final = 2**32
 MASK_KEY: Final = "setup/bin mask"
 """The entry that holds the packed mask, in the server's checkpoint and in a request's ``told``."""
 RADIX_KEY: Final = "count radix"

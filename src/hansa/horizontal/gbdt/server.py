@@ -791,11 +791,10 @@ class _Server:
             aggregation=self.aggregation,
         )
 
-        # The offer is part of the checkpoint, so that a run that began under an earlier release replays its own requests.
         parties = list(self.clients)
         memory = {}
         has_exact_histograms = self.noise is None and not self.protocol.apart
-        if has_exact_histograms and single_answers.is_worth_offering(self.aggregation, len(parties)):
+        if has_exact_histograms and self.aggregation.is_secure:
             memory[single_answers.KEY] = Tensor(np.ones(1))
         if self.protocol.propose_trees and me.data.indicator_groups:
             memory[INDICATOR_GROUPS_KEY] = Tensor(np.array(me.data.indicator_groups, np.float64))
@@ -956,13 +955,7 @@ class _Server:
 
         memory = state.memory | setup.to_tensors() | checks.to_tensors()
         params = encode_trees(model)
-
-        n_parties = len(state.parties)
-        single_parties, compact_parties = single_answers.split_acceptances(search.compact_parties, n_parties)
-        if compact_parties == n_parties:
-            memory[compact.MASK_KEY] = compact.make_mask(params["edges"])
-        if single_parties != n_parties:
-            memory.pop(single_answers.KEY, None)
+        memory[compact.MASK_KEY] = compact.make_mask(params["edges"])
 
         return replaced(state, params=params, step=step, memory=memory)
 

@@ -29,7 +29,6 @@ from hansa.core.disclosure import DisclosureError
 from hansa.core.examples import Examples
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageError, RunError
-from hansa.horizontal.gbdt import compact, single_answers
 from hansa.horizontal.gbdt.pooled_checks import merge_small_bins
 from hansa.horizontal.gbdt.site_checks import SiteChecks
 from hansa.horizontal.gbdt.tasks import BinTask
@@ -191,9 +190,7 @@ def count_for_binning(
         if (len(kept) + 1) * column.nbytes <= _MAX_SORTED_BYTES:
             kept[index] = column
 
-    acceptance = compact.ACCEPTANCE if compact.OFFER_KEY in task.told else 0
-    acceptance += single_answers.make_acceptance(task)
-    row_counts = np.array([len(y) + acceptance, (weights != 1).sum()])
+    row_counts = np.array([len(y), (weights != 1).sum()])
     parts = [row_counts, sum_to_limbs(weights), *target_sums, *counts]
     return np.concatenate([part.ravel() for part in parts]).astype(np.float64)
 
@@ -234,7 +231,6 @@ class BinSearch:
         self._columns = len(model.bins.edges)
         self._rounds = 0
         self.merged_columns = 0
-        self.compact_parties = 0
 
         # The next thresholds and the grid of each feature, and then of the target if the loss needs its quantiles.
         first = INDICATOR_THRESHOLDS if self._columns >= _WIDE_TABLE else make_first_thresholds()
@@ -313,8 +309,7 @@ class BinSearch:
         self._rounds += 1
 
         row_counts, limbs, counts = np.split(np.rint(total), [_ROW_COUNTS, self._summary_size])
-        marked_rows, weighted_rows = row_counts
-        self.compact_parties, self._rows = divmod(marked_rows, compact.ACCEPTANCE)
+        self._rows, weighted_rows = row_counts
         self._read_weighted_sums(limbs)
 
         if weighted_rows and not self._weight_step:  # repeat the first round with weights, now that their unit is known

@@ -13,7 +13,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, final
 
-import numpy as np
 from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace as replaced
 
@@ -28,7 +27,7 @@ from hansa.crypto.secagg.thresholds import NO_RENEWAL, RenewalNeeded
 from hansa.errors import QuorumNotReached
 from hansa.horizontal.engine.early_stopping import Best
 from hansa.horizontal.gbdt import single_answers
-from hansa.horizontal.gbdt.compact import MASK_KEY, OFFER_KEY
+from hansa.horizontal.gbdt.compact import MASK_KEY
 from hansa.horizontal.gbdt.pooled_checks import CHECKS_KEY, PooledChecks
 from hansa.horizontal.gbdt.proposal_state import ProposalState
 from hansa.horizontal.gbdt.setup import SETUP_KEYS, Setup
@@ -147,11 +146,9 @@ class Summation:
         told = dict(self.aggregation.get_broadcast_settings(state.stage_memory))
         if MASK_KEY in state.memory:
             told[MASK_KEY] = state.memory[MASK_KEY]
-        elif not state.binned:
-            told[OFFER_KEY] = Tensor(np.ones(1))
 
-        if single_answers.KEY in state.memory:
-            told[NO_RENEWAL if state.binned else single_answers.KEY] = state.memory[single_answers.KEY]
+        if state.binned and single_answers.KEY in state.memory:
+            told[NO_RENEWAL] = state.memory[single_answers.KEY]
 
         return TaskHeader(
             round=state.sums + 1,

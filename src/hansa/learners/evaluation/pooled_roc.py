@@ -1,7 +1,7 @@
 """The metric ``pooled_roc_auc``, whose sufficient statistics give the ROC curve and confusion matrix across parties.
 
 The totals of :mod:`hansa.learners.evaluation.site_totals` take their place wherever all parties have them. These counts
-remain for lazy data, for drivers and for runs with a machine of 0.5.0 or earlier.
+remain for lazy data and for drivers.
 
 A party counts its test examples by true and predicted class and, for each
 one-vs-rest task, its negatives and positives by score. With k classes and t tasks (1 if k = 2, else k) the layout is

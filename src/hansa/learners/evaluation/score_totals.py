@@ -45,12 +45,12 @@ class ScoreLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         outputs: the number of a regression's targets, or of the labels of a multi-label model, which has 2 ``classes``.
         is_weighted: whether a classifier's tables are also summed with sample weights.
         has_probabilities: whether the scores are probabilities. Otherwise they are the sigmoid of a margin.
-        within_sites: whether the totals have the sums for the score within sites, from protocol 6 on.
+        within_sites: whether the totals have the sums for the score within sites.
         difference: whether they also have those for its difference from a second model's.
     """
 
     classes: int
-    # Earlier releases send these four fields, and a lambda keeps a field in the encoding despite omit_defaults.
+    # Stored offers have these four fields, and a lambda keeps a field in the encoding despite omit_defaults.
     bins: int = msgspec.field(default_factory=lambda: 0)
     outputs: int = msgspec.field(default_factory=lambda: 1)
     is_weighted: bool = msgspec.field(default_factory=lambda: False)

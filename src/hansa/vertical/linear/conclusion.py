@@ -109,7 +109,7 @@ class _WeightSums(NamedTuple):
         l1_norm, squared_norm: of the weights, without the intercept.
         squared_drift: the squared norm of :attr:`Outcome.drift`.
         centering: what centering the features subtracts from the intercept.
-        unused: 0; a guest of 0.3.0 expects this column.
+        unused: 0. A checkpoint's journal records the message's size, so the column stays.
     """
 
     l1_norm: Array
@@ -294,7 +294,7 @@ def _suggest_penalty(settings: Settings, outcome: Outcome) -> str:
         return "raise l2"
     if outcome.ridge is None:
         return "set l2 = 0.01"
-    return f'set ridge = 1, as defaults = "{LATEST_EDITION}" does (with nodes of earlier releases, set l2 = 0.01)'
+    return f'set ridge = 1, as defaults = "{LATEST_EDITION}" does'
 
 
 def _write_notes(settings: Settings, outcome: Outcome, rows: int, *, converged: bool, is_public: bool) -> list[str]:

@@ -78,7 +78,7 @@ def _uses_bfgs(protocol: DescentSettings, part: RegressionPart) -> bool:
     if part.basis is None or protocol.l1:
         return False
 
-    # A party of 0.5.0, which can join a linear regression without ridge, takes heavy-ball steps.
+    # A linear regression without ridge takes heavy-ball steps.
     return protocol.family == "logistic" or (protocol.family == "linear" and protocol.ridge > 0)
 
 

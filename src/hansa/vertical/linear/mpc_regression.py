@@ -285,7 +285,7 @@ class MPCRegression(ValuesHosts):
                 )
 
     def _apply_security_level(self) -> None:
-        """Move the level into ``encryption``, where the digest has it and where earlier releases read it."""
+        """Move the level into ``encryption``, where the digest has it."""
         if self.security_level is None:
             return
 
@@ -543,7 +543,6 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
 def _make_gates(protocol: MPCRegression, me: Party) -> Gates:
     """Return this party's side of the gates, with or without a dealer."""
     if protocol.encryption is not None:
-        # No party of 0.6.0 can join a regression on bands.
         return TwoPartyGates(me, protocol.deadline, uses_aes_pads=bool(protocol.bands))
     return DealtGates(me, protocol.deadline, dealer=me.roster["dealer"][0])
 
@@ -588,7 +587,7 @@ def _takes_full_batches(protocol: MPCRegression, rows: int) -> bool:
         return True
     if protocol.learning_rate is not None or rows > MAX_ACCUMULATED_ROWS:
         return False
-    if protocol.l1 and protocol.family != "logistic":  # a party of 0.3.0, which can join those families, runs SGD
+    if protocol.l1 and protocol.family != "logistic":
         return False
 
     is_default = protocol.batch_size == MPCRegression.batch_size and protocol.epochs >= _MIN_MOMENTUM_EPOCHS

@@ -70,7 +70,7 @@ class _BaseTransfers(NamedTuple):
 class TwoPartyGates(Gates):
     """The gates without a third party. The guest is the leader, and has no masks: it passes zeros in their place.
 
-    With ``uses_aes_pads``, the lookups are several times faster, but a party of 0.6.0 cannot read them.
+    With ``uses_aes_pads``, the lookups are several times faster.
     """
 
     chunk_rows = 2**11

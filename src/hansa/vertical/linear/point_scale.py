@@ -104,7 +104,7 @@ class PointSettings(RecordsSettings):
 
     @property
     def departs_from_regression(self) -> bool:
-        """Whether the card does more than rescale the regression. A party of 0.7.0 can only rescale."""
+        """Whether the card does more than rescale the regression."""
         return self.whole_points or self.reasons_from != "best" or self.trend != "none"
 
 

@@ -53,7 +53,7 @@ async def conclude_scorecard(
     test_bands = locate_bands(part.trained_on.bins, test.x, me.data.features)
 
     if not (card.departs_from_regression or binning):
-        # Without these settings, a party of 0.7.0 can join the plan, and it scores the test rows before it agrees on the scale.
+        # The card only rescales the regression, so the test rows can be scored before the parties agree on the scale.
         indicators = encode_woe(part.trained_on.bins, test_bands)
         part, progress = await conclude(settings, me, part, train, test, outcome, test_features=indicators)
         part = await _add_points(card, me, sum_indicators(part, trend="none", binning={}), train, settings.deadline)

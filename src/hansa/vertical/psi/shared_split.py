@@ -183,7 +183,7 @@ def _find_inherited_split(me: Party, alignment: Alignment) -> Split | None:
 
 
 def _describe_rows(alignment: Alignment, is_test: Array | None) -> SameRows:
-    """Return the message for a party's aligned rows. Without a mask it is the one that earlier releases understand."""
+    """Return the message for a party's aligned rows, with the mask of the test rows if it has one."""
     return SameRows(alignment.order) if is_test is None else SplitRows(alignment.order, Tensor(is_test))
 
 

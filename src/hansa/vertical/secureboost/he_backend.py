@@ -20,7 +20,7 @@ from hansa.vertical.secureboost.he_histograms import HistogramCipher
 from hansa.vertical.secureboost.messages import BinSums, Derivatives, SplitBinSums, SplitDerivatives
 
 SPLIT_SCHEME: Final = "textbook-paillier"
-"""The scheme that uses the split layout. The others keep the adjacent one, so that nodes of 0.4.0 can still take part."""
+"""The scheme that uses the split layout. The others use the adjacent one."""
 
 
 @final

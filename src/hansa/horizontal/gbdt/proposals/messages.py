@@ -29,7 +29,7 @@ class AdditiveScores(msgspec.Struct, frozen=True):
 
 
 class ProposalTask(SumTask, frozen=True, kw_only=True):
-    """The request for a round's :class:`Totals`, and for the next trees; from protocol 6 on.
+    """The request for a round's :class:`Totals`, and for the next trees.
 
     Args:
         number: the boosting round.

@@ -172,7 +172,7 @@ class ProposalRounds:
         return trees
 
     def _drop_withheld_splits(self, tree: Tree) -> Tree:
-        """Return a proposal without splits of the columns that have a single band. Only a site before 0.8.0 makes those."""
+        """Return a proposal without splits of the columns that have a single band, which no honest site makes."""
         is_split = tree.column >= 0
         is_allowed = is_split & (self._bands.counts[tree.column] > 1)
         return tree if np.array_equal(is_allowed, is_split) else keep_splits(tree, is_allowed)
