@@ -272,7 +272,7 @@ class Analysis(Protocol):
         return exchanges_per_round * (self._query.rounds + repeated_rounds)
 
     def count_checker_exchanges(self, aggregation: Aggregation[Any, Any]) -> int:
-        """Return the number of further exchanges that the output checker may need if all machines support them."""
+        """Return the number of further exchanges that the output checker may need."""
         setup = self._make_setup(aggregation)
         return self._count_exchanges_per_round(setup) * setup.spare_rounds
 
