@@ -12,12 +12,12 @@ import sys
 import types
 import zlib
 from collections.abc import Iterator
-from functools import cache
-from pathlib import Path
+from functools import reduce
 
 import pytest
 
-from docs.tools.reference import SRC, anchor, exports, pages, parse, public
+import hansa
+from docs.tools.reference import MODULES, SRC, find_definition, find_file, list_entries, pages, parse, read_exports
 
 ROOT = SRC.parent.parent
 HEAVY = [
@@ -47,12 +47,8 @@ HEAVY = [
 
 def public_packages() -> list[str]:
     """Return the packages that declare exports, top level first."""
-    result = [
-        ".".join(("hansa", *path.parent.relative_to(SRC).parts))
-        for path in sorted(SRC.rglob("__init__.py"))
-        if exports(path.parent)
-    ]
-    return sorted(result, key=lambda name: (name.count("."), name))
+    packages = [".".join(path.parent.relative_to(SRC.parent).parts) for path in SRC.rglob("__init__.py")]
+    return sorted(filter(read_exports, packages), key=lambda name: (name.count("."), name))
 
 
 PACKAGES = public_packages()
@@ -96,13 +92,6 @@ def attribute_docstring(tree: ast.Module, name: str) -> bool:
     return False
 
 
-def home_file(package: str, name: str) -> Path | None:
-    """Return the source file that defines a public name of ``package``."""
-    module = exports(SRC.joinpath(*package.split(".")[1:])).get(name) or package
-    path = SRC.joinpath(*module.split(".")[1:])
-    return next((p for p in (path.with_suffix(".py"), path / "__init__.py") if p.is_file()), None)
-
-
 def described_somewhere(cls: type, method: str) -> bool:
     """Return whether a method, or one that it overrides, has a docstring."""
     return any(vars(parent)[method].__doc__ for parent in cls.__mro__ if method in vars(parent))
@@ -128,19 +117,9 @@ def undocumented(package: str, module: types.ModuleType) -> Iterator[str]:
             if not value.__doc__:
                 yield f"{package}.{name}"
         else:
-            home = home_file(package, name)
+            home = find_file(find_definition(package, name))
             if home is None or not attribute_docstring(parse(home), name):
                 yield f"{package}.{name} (a string below the assignment describes a constant or an alias)"
-
-
-def directives(text: str) -> set[str]:
-    """Return the qualified names that a reference page documents or links to."""
-    result: set[str] = set(re.findall(r"\]\[(hansa[\w.]*)\]", text))
-    for block in re.split(r"^(?=::: )", text, flags=re.MULTILINE):
-        if block.startswith("::: "):
-            name = block[4:].split("\n", 1)[0].strip()
-            result |= {name} | {f"{name}.{member}" for member in re.findall(r"^ {8}- (\w+)", block, re.MULTILINE)}
-    return result
 
 
 @pytest.mark.parametrize("package", PACKAGES)
@@ -153,28 +132,62 @@ def test_every_public_name_has_docstring(package: str) -> None:
     assert list(undocumented(package, importlib.import_module(package))) == []
 
 
-@cache
-def reference() -> tuple[dict[str, str], set[str]]:
-    """Return the reference pages and the names that they document."""
-    rendered = pages()
-    linked = re.findall(r"^## .* \{#([\w.]+)\}$", "\n".join(rendered.values()), re.MULTILINE)
-    return rendered, set(linked).union(*(directives(text) for text in rendered.values()))
+@pytest.mark.parametrize("module", MODULES)
+def test_reference_reads_the_same_exports_as_python(module: str) -> None:
+    assert list(read_exports(module)) == [name for name in importlib.import_module(module).__all__ if name[0] != "_"]
 
 
-def test_reference_covers_every_public_name() -> None:
-    rendered, reached = reference()
-    assert {anchor(m, name, source) for m, names in public().items() for name, source in names.items()} <= reached
-    for name in exports(SRC):
-        assert re.search(
-            rf"`{name}`\]\[|^::: hansa[\w.]*\.{name}$", rendered["reference/api/hansa.md"], re.MULTILINE
-        ), name
+def test_reference_describes_each_object_once() -> None:
+    described = re.findall(r"^::: (\S+)", "\n".join(pages().values()), re.MULTILINE)
+    objects = [resolve(path) for path in described]
+    definitions = [value for value in objects if inspect.isclass(value) or inspect.isfunction(value)]
+    assert len(definitions) == len(set(definitions)) > 500
+
+    described_ids = set(map(id, objects))
+    exported = [f"{module}.{name}" for module in MODULES for name in read_exports(module)]
+    assert [path for path in exported if id(resolve(path)) not in described_ids] == []
 
 
-def test_reference_omits_internals() -> None:
-    _, reached = reference()
-    internal = ("hansa.deployment.store", "hansa.deployment.worker", "hansa.config.toml", "hansa.cli.")
-    assert not [name for name in reached if f"{name}.".startswith(internal)]
-    assert "hansa.privacy.BLT" in reached
+def resolve(path: str) -> object:
+    """Return the object at a dotted path, in which a function may be named like its own module."""
+    parts = path.split(".")
+    if parts[-1:] == parts[-2:-1] and not inspect.ismodule(resolve(".".join(parts[:-1]))):
+        parts.pop()
+    return reduce(getattr, parts[1:], hansa)
+
+
+@pytest.mark.parametrize(
+    ("name", "path", "page"),
+    [
+        ("FedAvg", "hansa.FedAvg", "hansa.horizontal"),
+        ("Torch", "hansa.learners.Torch", "hansa.learners.torch"),
+        ("ClientStage", "hansa.algorithms.ClientStage", "hansa.algorithms"),
+        ("read_run", "hansa.read_run", "hansa"),
+    ],
+)
+def test_documented_path_and_page(name: str, path: str, page: str) -> None:
+    assert [(entry.path, entry.page) for entry in list_entries() if entry.name == name] == [(path, page)]
+
+
+def list_undocumented_paths(text: str) -> list[str]:
+    """Return the paths in a page's code that are neither a documented module nor lead through a documented name."""
+    used = {f"hansa{rest}" for rest in re.findall(r"\bhs((?:\.[A-Za-z]\w*)+)", text)}
+    for module, names in re.findall(r"^ *from (hansa[\w.]*) import (\([^)]*\)|[\w, ]+)", text, re.MULTILINE):
+        used |= {f"{module}.{name}" for name in re.findall(r"\w+", names)}
+
+    prefixes = tuple(f"{entry.path}." for entry in list_entries())
+    return sorted(path for path in used if path not in MODULES and not f"{path}.".startswith(prefixes))
+
+
+def test_manual_uses_only_documented_paths() -> None:
+    files = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/third_party/hansa_extras/*.py")]
+    found = {file.name: list_undocumented_paths(file.read_text(encoding="utf-8")) for file in files}
+    assert {name: paths for name, paths in found.items() if paths} == {}
+
+
+def test_undocumented_paths_are_detected() -> None:
+    text = "from hansa.core.params import Params\nhs.horizontal.FedAvg(), hs.FedAvg(), hs.Plan.load()"
+    assert list_undocumented_paths(text) == ["hansa.core.params.Params", "hansa.horizontal.FedAvg"]
 
 
 def test_every_package_declares_exports() -> None:
@@ -182,7 +195,7 @@ def test_every_package_declares_exports() -> None:
     undeclared = [
         str(path.parent.relative_to(SRC))
         for path in sorted(SRC.rglob("__init__.py"))
-        if not exports(path.parent)
+        if not read_exports(f"hansa.{path.parent.name}")
         and len(list(path.parent.glob("*.py"))) > 1
         and path.parent.parent == SRC
         and path.parent.name
@@ -217,7 +230,7 @@ def test_import_is_silent_and_leaves_global_rngs_untouched() -> None:
 def test_built_docs_index_every_public_name() -> None:
     packed = (ROOT / os.environ["SITE"] / "objects.inv").read_bytes().split(b"\n", 4)[4]
     anchors = {line.split(" ")[0] for line in zlib.decompress(packed).decode().splitlines()}
-    missing = {anchor(m, name, source) for m, names in public().items() for name, source in names.items()} - anchors
+    missing = {entry.anchor for entry in list_entries()} - anchors
     assert not missing
 
 

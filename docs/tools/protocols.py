@@ -341,7 +341,7 @@ def _describe_run(shown: Shown) -> list[str]:
         f"## {'A small run' if is_vertical(shown.name) else 'Two rounds of four parties'}\n\n" + _caption(shown),
         f'<div style="overflow-x:auto">\n{picture(shown)}\n</div>',
         (
-            "The same diagram in Mermaid, as [`Run.diagram`][hansa.simulation.Run] returns it for any run:\n\n"
+            "The same diagram in Mermaid, as [`Run.diagram`][hansa.Run] returns it for any run:\n\n"
             f"```text\n{shown.run.diagram(parties=PARTIES + 1, lines=1000)}\n```"
         ),
     ]

@@ -1,15 +1,19 @@
-"""Generates the API reference: one page per public package or module, and an index of ``import hansa``.
+"""Generates the API reference from the ``__all__`` of the documented modules.
 
-A package's page lists its exports, so a new public name is documented as soon as it is exported. Whatever is not listed here is internal: it may
-keep working for compatibility, but new code should not rely on it.
+Several modules may export the same object, as ``hansa`` and ``hansa.horizontal`` do with ``FedAvg``. The reference describes it
+once: under the shortest path, ``hansa.FedAvg``, and on the page of the most specific module. What ``hansa.algorithms`` exports has
+both its path and its description there, so that an extension needs no other import.
+
+The exports are read from the source, because importing them would load every ML library.
 """
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Mapping
+from collections import defaultdict
+from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from docs.tools.docstrings import convert_inline_markup
 from hansa._lazy import read_stub
@@ -22,20 +26,48 @@ SECTIONS = {
         "learners.keras", "learners.boosting", "learners.script", "learners.flower",
         "horizontal", "vertical", "decentralized", "distillation", "analytics", "driver", "aggregation", "aggregation.robust",
         "privacy", "auditing", "attacks", "attacks.poisoning", "incentives", "simulation", "search", "benchmarks", "unlearning",
-        "monitoring", "export", "export.protection", "deployment", "remote", "device",
+        "monitoring", "export", "export.protection", "deployment", "remote", "device", "fleet.gateway.tokens",
+        "crypto", "crypto.attestation",
     ),
-    "For extension authors": (
-        "algorithms", "core.protocol", "core.party", "core.message", "core.patterns.phase", "core.terms", "core.pipeline", "core.update",
-        "core.privacy.events", "core.learner", "core.capabilities", "core.local_step",
-        "core.examples", "core.params", "core.tensor", "core.rng",
-        "config.registry", "config.settings", "config.validation", "crypto", "crypto.attestation", "testing",
-    ),
+    "For extension authors": ("algorithms", "testing"),
 }  # fmt: skip
 """The documented packages and modules below ``hansa``, in the order of the navigation."""
-LINKED = ("hansa.learners.torch", "hansa.learners.keras", "hansa.learners.script", "hansa.learners.flower")
-"""The subpackages whose names the parent's page only links to, since repeating them would make it too large."""
-FOR_AUTHORS = "hansa.algorithms"
-"""The page of the hooks for new algorithms. ``hansa.horizontal`` exports some of them too, and only links to it."""
+MODULES = ("hansa", *(f"hansa.{module}" for modules in SECTIONS.values() for module in modules))
+FOR_EXTENSIONS = "hansa.algorithms"
+
+
+class Entry(NamedTuple):
+    """An object that the reference describes.
+
+    Args:
+        name: its name.
+        module: the module from which users should import it.
+        page: the module on whose page it is described.
+        exporters: all documented modules that export it.
+    """
+
+    name: str
+    module: str
+    page: str
+    exporters: tuple[str, ...]
+
+    @property
+    def path(self) -> str:
+        """Its documented path."""
+        return f"{self.module}.{self.name}"
+
+    @property
+    def anchor(self) -> str:
+        """The identifier by which pages link to it. A function that is named like its submodule needs the longer path."""
+        if read_exports(self.module)[self.name] == self.path:
+            return f"{self.path}.{self.name}"
+        return self.path
+
+
+def find_file(module: str) -> Path | None:
+    """Return the source file of a module or package; None if Hansa has none of that name."""
+    path = SRC.parent.joinpath(*module.split("."))
+    return next((file for file in (path / "__init__.py", path.with_suffix(".py")) if file.is_file()), None)
 
 
 def parse(path: Path) -> ast.Module:
@@ -43,108 +75,119 @@ def parse(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"), path.name)
 
 
-def exports(package: Path) -> dict[str, str]:
-    """Return a package's public names, each with the module that it is imported from."""
-    if (stub := package / "__init__.pyi").is_file():
-        return read_stub(stub)
-    tree = parse(package / "__init__.py")
-    sources = {
-        alias.asname or alias.name: f"{node.module}"
-        for node in ast.walk(tree)
-        if isinstance(node, ast.ImportFrom)
-        for alias in node.names
-    }
-    for node in tree.body:
+@cache
+def _read_imports(module: str) -> dict[str, str]:
+    """Return the module from which a module imports each name."""
+    file = find_file(module)
+    if file is None:
+        return {}
+    if file.with_suffix(".pyi").is_file():
+        return read_stub(file.with_suffix(".pyi"))
+
+    imports = [node for node in ast.walk(parse(file)) if isinstance(node, ast.ImportFrom)]
+    return {alias.asname or alias.name: f"{node.module}" for node in imports for alias in node.names}
+
+
+@cache
+def read_exports(module: str) -> dict[str, str]:
+    """Return the names in a module's ``__all__``, each with the module that it is imported from, or else that module."""
+    file = find_file(module)
+    if file is None:
+        return {}
+
+    imports = _read_imports(module)
+    if file.with_suffix(".pyi").is_file():  # a lazy package, which takes its __all__ from the stub
+        return imports
+
+    for node in parse(file).body:
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
-            return {name: sources.get(name, "") for name in ast.literal_eval(node.value)}
+            return {name: imports.get(name, module) for name in ast.literal_eval(node.value)}
     return {}
 
 
-def definitions(path: Path) -> list[str]:
-    """Return the public classes, functions and annotated names that a module defines, in source order."""
-    names: list[str] = []
-    for node in parse(path).body:
-        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-            names.append(node.name)
-        elif isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
-            names.append(node.target.id)
-    return [name for name in dict.fromkeys(names) if not name.startswith("_")]
+def find_definition(module: str, name: str) -> str:
+    """Return the module that defines a name, by following the imports from ``module``."""
+    source = _read_imports(module).get(name, module)
+    return module if source == module else find_definition(source, name)
 
 
-def public() -> dict[str, dict[str, str]]:
-    """Return the names of each documented module, with the module that each is imported from."""
-    documented = {}
-    for module in (module for modules in SECTIONS.values() for module in modules):
-        path = SRC.joinpath(*module.split("."))
-        if path.is_dir():
-            names = exports(path)
+@cache
+def list_entries() -> list[Entry]:
+    """Return every public object once. The documented modules are left out, because each has a page."""
+    exporters_by_object = defaultdict[tuple[str, str], list[str]](list)
+    for module in MODULES:
+        for name in read_exports(module):
+            exporters_by_object[find_definition(module, name), name].append(module)
+
+    entries = []
+    for (definition, name), exporters in exporters_by_object.items():
+        if f"{definition}.{name}" in MODULES:
+            continue
+
+        by_depth = sorted(exporters, key=lambda module: module.count("."))
+        if FOR_EXTENSIONS in exporters:
+            entries.append(Entry(name, FOR_EXTENSIONS, FOR_EXTENSIONS, tuple(exporters)))
         else:
-            names = dict.fromkeys(definitions(path.with_suffix(".py")), "")
-        documented[f"hansa.{module}"] = names
-    return documented
+            entries.append(Entry(name, by_depth[0], by_depth[-1], tuple(exporters)))
+    return entries
 
 
-def anchor(module: str, name: str, source: str) -> str:
-    """Return the identifier under which a name is documented; a function named like its submodule needs the longer path."""
-    return f"{source}.{name}" if source == f"{module}.{name}" else f"{module}.{name}"
+def _list_exported(module: str) -> list[Entry]:
+    """Return the entries of a module's exports, in the order of its ``__all__``."""
+    by_name = {entry.name: entry for entry in list_entries() if module in entry.exporters}
+    return [by_name[name] for name in read_exports(module) if name in by_name]
 
 
-def directive(identifier: str, level: int, members: str = "") -> str:
+def _render_directive(identifier: str, **options: object) -> str:
     """Return the mkdocstrings directive for one object."""
-    return f"::: {identifier}\n    options:\n      heading_level: {level}\n      show_root_full_path: true\n{members}"
+    lines = [f"::: {identifier}", "    options:", "      show_root_full_path: true"]
+    lines += [f"      {key}: {value}" for key, value in options.items()]
+    return "\n".join(lines) + "\n"
 
 
-def render_module(module: str, names: Mapping[str, str]) -> str:
-    """Return a module's page: its docstring, then each public name."""
-    linked = {name: source for name, source in names.items() if source in LINKED and source != module}
-    if module == "hansa.horizontal":
-        for_authors = exports(SRC / "algorithms")
-        linked |= {name: FOR_AUTHORS for name in names if name in for_authors}
-
-    names = {name: source for name, source in names.items() if name not in linked}
-    links = [
-        f"\n## `{name}` {{#{module}.{name}}}\n\nSee [`{source}.{name}`][{source}.{name}].\n"
-        for name, source in linked.items()
-    ]
-    plain = [name for name, source in names.items() if source not in (module, f"{module}.{name}")]
-    members = "      members:" + ("".join(f"\n        - {name}" for name in plain) or " false") + "\n"
-    others = [directive(anchor(module, name, source), 2) for name, source in names.items() if name not in plain]
-    return "\n".join([directive(module, 1, members), *others, *links])
-
-
-def render_index(documented: Mapping[str, Mapping[str, str]]) -> str:
-    """Return the page of ``import hansa``: a link for each name, or its documentation if no other page has it."""
-    links_by_heading: dict[str, list[str]] = {heading: [] for heading in ("Packages", *documented)}
+def _render_exports(module: str) -> list[str]:
+    """Return links to a module's exports that other pages describe, and then the descriptions of the rest."""
+    links_by_page = defaultdict[str, list[str]](list)
     directives = []
-    for name, source in sorted(exports(SRC).items(), key=lambda item: item[0].lower()):
-        pages = [
-            module for module, names in documented.items() if name in names and f"{source}.".startswith(f"{module}.")
-        ]
-        if source == "hansa":
-            links_by_heading["Packages"].append(f"[`{name}`][hansa.{name}]")
-        elif pages:
-            page = max(pages, key=len)
-            links_by_heading[page].append(f"[`{name}`][{anchor(page, name, documented[page][name])}]")
+    for entry in _list_exported(module):
+        if entry.page == module:
+            directives.append(_render_directive(entry.anchor, heading_level=2, toc_label=entry.name))
         else:
-            directives.append(directive(f"{source}.{name}", 2))
+            links_by_page[entry.page].append(f"[`{entry.name}`][{entry.anchor}]")
 
+    if not links_by_page:
+        return directives
+
+    groups = [f"- **{page}:** {', '.join(links_by_page[page])}" for page in MODULES if page in links_by_page]
+    return ["These names are described on other pages:\n", *groups, "", *directives]
+
+
+def render_module(module: str) -> str:
+    """Return a module's page: its docstring, then its exports."""
+    return "\n".join([_render_directive(module, heading_level=1, members=False), *_render_exports(module)])
+
+
+def render_index() -> str:
+    """Return the page of ``import hansa``."""
     introduction = convert_inline_markup(ast.get_docstring(parse(SRC / "__init__.py")) or "")
-    groups = [f"- **{heading}:** {', '.join(links)}" for heading, links in links_by_heading.items() if links]
-    lead = "These names are available as `hs.NAME`, and are described on the pages of their packages:\n"
-    return "\n".join([f"# hansa\n\n{introduction}\n", lead, *groups, "", *directives])
+    packages = [f"[`{name}`][hansa.{name}]" for name, source in read_exports("hansa").items() if source == "hansa"]
+    lead = f"The names on this page are available as `hs.NAME`, and so are the packages {', '.join(packages)}.\n"
+    return "\n".join([f"# hansa\n\n{introduction}\n", lead, *_render_exports("hansa")])
+
+
+def _get_address(module: str) -> str:
+    return f"reference/api/{module.removeprefix('hansa.')}.md"
 
 
 def pages() -> dict[str, str]:
     """Return the Markdown of each reference page by its path."""
-    documented = public()
-    rendered = {f"reference/api/{module[6:]}.md": render_module(module, names) for module, names in documented.items()}
-    return {"reference/api/hansa.md": render_index(documented), **rendered}
+    return {_get_address(module): render_index() if module == "hansa" else render_module(module) for module in MODULES}
 
 
 def navigation() -> list[dict[str, Any]]:
     """Return the entries of the reference section."""
     sections = [
-        {title: [{f"hansa.{module}": f"reference/api/{module}.md"} for module in modules]}
+        {title: [{f"hansa.{module}": _get_address(module)} for module in modules]}
         for title, modules in SECTIONS.items()
     ]
-    return [{"Python API": [{"import hansa": "reference/api/hansa.md"}, *sections]}]
+    return [{"Python API": [{"import hansa": _get_address("hansa")}, *sections]}]

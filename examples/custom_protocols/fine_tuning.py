@@ -14,13 +14,20 @@ from typing import Any, final
 import numpy as np
 
 import hansa as hs
-from hansa.core.learner import Learner, LocalWork
-from hansa.core.message import Message
-from hansa.core.params import Params
-from hansa.core.party import Party, broadcast
-from hansa.core.patterns.phase import gather
-from hansa.core.protocol import Aggregation, Numbered, Protocol, Role
-from hansa.core.terms import Terms
+from hansa.algorithms import (
+    Aggregation,
+    Learner,
+    LocalWork,
+    Message,
+    Numbered,
+    Params,
+    Party,
+    Protocol,
+    Role,
+    Terms,
+    broadcast,
+    gather,
+)
 from hansa.testing import LeastSquares, regression
 
 

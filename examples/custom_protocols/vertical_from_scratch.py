@@ -17,15 +17,28 @@ from typing import Any, final
 import numpy as np
 
 import hansa as hs
-from hansa.core.examples import Examples, Shard
-from hansa.core.learner import Learner
-from hansa.core.message import Message
-from hansa.core.params import Params
-from hansa.core.party import Party, broadcast
-from hansa.core.patterns.phase import gather
-from hansa.core.protocol import OBSERVER, Aggregation, Excused, Numbered, Progress, Protocol, Role, Withdraw, sent_by
-from hansa.core.tensor import Array, Tensor
-from hansa.core.terms import Terms
+from hansa.algorithms import (
+    OBSERVER,
+    Aggregation,
+    Array,
+    Examples,
+    Excused,
+    Learner,
+    Message,
+    Numbered,
+    Params,
+    Party,
+    Progress,
+    Protocol,
+    Role,
+    Shard,
+    Tensor,
+    Terms,
+    Withdraw,
+    broadcast,
+    gather,
+    sent_by,
+)
 from hansa.data import from_parties
 from hansa.errors import QuorumNotReached
 

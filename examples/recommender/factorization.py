@@ -27,6 +27,7 @@ from hansa.algorithms import (
     Algorithm,
     Capabilities,
     Examples,
+    Key,
     Learner,
     LocalWork,
     Params,
@@ -36,7 +37,6 @@ from hansa.algorithms import (
     Tensor,
     Update,
 )
-from hansa.core.rng import Key
 
 Array = npt.NDArray[np.float64]
 

@@ -44,6 +44,40 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Self
 
+__all__ = [
+    "HansaError",
+    "ConfigError",
+    "PlanError",
+    "DataError",
+    "MissingExtra",
+    "MissingPart",
+    "ResumeError",
+    "MessageError",
+    "MalformedMessage",
+    "UnknownMessage",
+    "OversizedMessage",
+    "MessageRefused",
+    "RunError",
+    "DeadlineExpired",
+    "QuorumNotReached",
+    "Deadlock",
+    "PartyFailed",
+    "WorkerLost",
+    "ProgramFailed",
+    "NonFinite",
+    "TrustError",
+    "IdentityError",
+    "NotAuthorized",
+    "PolicyRefused",
+    "SealError",
+    "AuditError",
+    "LinkError",
+    "Unreachable",
+    "VersionMismatch",
+    "StoreError",
+    "Unavailable",
+]
+
 _URL_SECRETS = (
     # A password, unless it is the placeholder of a usage hint, or a port.
     re.compile(r"(://[^\s:/@]{0,256}:)(?!(?i:password)@|\d+[/?,'\"])\S{1,512}(?=@)"),

@@ -52,6 +52,8 @@ from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation
 from hansa.simulation.simulate import simulate
 
+__all__ = ["UnlearningResult", "unlearn_party"]
+
 _CALIBRATION: Final = "calibration only approximates retraining"
 
 

@@ -7,8 +7,6 @@ import importlib.util
 import inspect
 import re
 import sys
-from functools import cache
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +14,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from docs.tools.reference import SRC, definitions, parse, public
+from docs.tools.reference import SRC, list_entries, parse
 from hansa.config import registry
 
 HORIZONTAL = SRC / "horizontal"
@@ -39,24 +37,6 @@ REQUIRED_SETTINGS = {
 }
 
 
-@cache
-def list_public_names() -> frozenset[str]:
-    """Return the qualified names of the API reference, including those in a submodule that a package exports."""
-    names = set()
-    for module, members in public().items():
-        names.add(module)
-        for member, source in members.items():
-            qualified_name = f"{module}.{member}"
-            names.add(qualified_name)
-
-            submodule = SRC.parent.joinpath(*qualified_name.split(".")).with_suffix(".py")
-            if source == module and submodule.is_file():
-                exported = getattr(import_module(qualified_name), "__all__", ())
-                names |= {f"{qualified_name}.{name}" for name in (*definitions(submodule), *exported)}
-
-    return frozenset(names)
-
-
 def list_internal_imports(tree: ast.Module, family: str) -> list[str]:
     """Return what a module imports from Hansa that is neither public nor part of its own family."""
     imported = []
@@ -68,7 +48,10 @@ def list_internal_imports(tree: ast.Module, family: str) -> list[str]:
 
     own_family = f"hansa.horizontal.{family}."
     from_hansa = [name for name in imported if name.startswith("hansa.") and not name.startswith(own_family)]
-    return [name for name in from_hansa if name not in list_public_names()]
+
+    # An entry may be a module, such as hansa.learners.metrics, whose names are then public too.
+    documented = tuple(f"{entry.path}." for entry in list_entries())
+    return [name for name in from_hansa if not f"{name}.".startswith(documented)]
 
 
 @pytest.mark.parametrize("path", TEMPLATES, ids=lambda path: path.stem)
@@ -79,13 +62,13 @@ def test_every_imported_name_is_in_the_api_reference(path: Path) -> None:
 def test_internal_imports_are_detected() -> None:
     source = """
 from hansa.algorithms import Algorithm
-from hansa.core.learner import Learner, Params
+from hansa.core.params import Params
 from hansa.horizontal.engine.server import Synchronous
 from hansa.horizontal.fairness.tilted_average import make_tilted_average
 from hansa.horizontal.lora.adapters import find_adapters
 """
     assert list_internal_imports(ast.parse(source), family="lora") == [
-        "hansa.core.learner.Params",
+        "hansa.core.params.Params",
         "hansa.horizontal.engine.server.Synchronous",
         "hansa.horizontal.fairness.tilted_average.make_tilted_average",
     ]

@@ -19,7 +19,7 @@ from hansa.cli.demo.processes import graceful_shutdown, start
 from hansa.core.patterns.progress import decode_progress
 from hansa.deployment.wire.api import Event
 from hansa.errors import HansaError, RunError
-from hansa.remote.job import Job
+from hansa.remote import Job
 from hansa.simulation.settings import TABLES
 
 from .backend import SDK, Backend

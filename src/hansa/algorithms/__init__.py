@@ -1,5 +1,9 @@
-"""What you need to write a horizontal algorithm. The built-in ones use only public names, so each is a template to copy.
+"""What an extension imports: the interfaces of algorithms, aggregation stages, robust rules, learners and protocols.
 
+Each kind has a base class or interface to start from: :class:`Synchronous`, :class:`ClientStage`, :class:`Tolerant`,
+:class:`Learner` and :class:`Protocol`. ``hansa.testing`` has the checks for them.
+
+The built-in horizontal algorithms use only public names, so each is a template to copy.
 An algorithm is a frozen dataclass that extends :class:`Synchronous`, from which it inherits client sampling, deadlines, evaluation,
 checkpoints and the aggregation pipeline. Its fields are its settings, and it has two methods:
 
@@ -49,25 +53,82 @@ Four rules hold for all hooks:
 * ``LocalWork`` and ``Update`` are not dataclasses. To get a changed copy, use ``msgspec.structs.replace``.
 """
 
+from hansa.aggregation.robust import Combined, Rule, RuleContext, Tolerant, Vectors
+from hansa.config import validation
+from hansa.config.settings import read_settings
 from hansa.core.capabilities import (
     Capabilities,
     ClientWeights,
     Feature,
+    LearnerFacts,
     OptimizerConstraint,
     OptimizerInfo,
     Requirements,
+    StageFacts,
+    TrainingSetting,
+    UpdateHandling,
     UpdateTracking,
+    WeightHandling,
 )
 from hansa.core.capabilities.features import PARTIAL_TRAINING
 from hansa.core.capabilities.records import FULL_BATCH
-from hansa.core.examples import Examples
+from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.extra_tensors import Extra
-from hansa.core.learner import Learner, LocalWork, SupportsGradients, SupportsRepresentations
+from hansa.core.learner import (
+    BatchLearner,
+    Learner,
+    LocalWork,
+    Metrics,
+    SupportsAdapters,
+    SupportsBatchFit,
+    SupportsConstantBuffers,
+    SupportsDP,
+    SupportsFreezing,
+    SupportsGradients,
+    SupportsLocalStatistics,
+    SupportsNativeModel,
+    SupportsNotes,
+    SupportsOutputScale,
+    SupportsPredict,
+    SupportsRepresentations,
+    SupportsSampleWeights,
+    SupportsSplit,
+    SupportsUnsharedTensors,
+    TreeLearner,
+)
 from hansa.core.local_step import ForwardPass, LossTerm, StepContext, StepRule, TrainingBatch, VectorizedRule
+from hansa.core.message import Message
 from hansa.core.params import Layout, Params
+from hansa.core.party import Party, broadcast
+from hansa.core.patterns.phase import Arrived, at_least, gather
+from hansa.core.pipeline import ClientStage, Codec, Draws, Expected, Projection, ServerStage, Stage, StageContext
 from hansa.core.privacy.threat_model import ThreatModel, ThreatStatement
-from hansa.core.tensor import Array, Tensor
-from hansa.core.update import Mean, Update
+from hansa.core.protocol import (
+    OBSERVER,
+    OWNER,
+    Aggregation,
+    BatchFacts,
+    Collected,
+    CollectRequest,
+    EvaluationFacts,
+    Excused,
+    NoiseFacts,
+    Numbered,
+    Progress,
+    Protocol,
+    ProtocolFacts,
+    Role,
+    RoundContext,
+    StageState,
+    VerticalFacts,
+    View,
+    Withdraw,
+    sent_by,
+)
+from hansa.core.rng import Key
+from hansa.core.tensor import Array, Tensor, all_finite
+from hansa.core.terms import Terms
+from hansa.core.update import Bounded, Encoded, Mean, Noised, Update
 from hansa.horizontal.engine.algorithm import (
     Algorithm,
     ClientRound,
@@ -88,46 +149,36 @@ from hansa.horizontal.engine.logit_adjustment import to_output_offsets
 from hansa.horizontal.engine.server import Synchronous
 
 __all__ = [
-    "FULL_BATCH",
-    "PARTIAL_TRAINING",
-    "Capabilities",
-    "Feature",
-    "OptimizerConstraint",
-    "OptimizerInfo",
-    "Requirements",
-    "Examples",
-    "Extra",
-    "Learner",
-    "LocalWork",
-    "SupportsGradients",
-    "SupportsRepresentations",
-    "ForwardPass",
-    "LossTerm",
-    "StepContext",
-    "StepRule",
-    "TrainingBatch",
-    "VectorizedRule",
-    "Layout",
-    "Params",
-    "ThreatModel",
-    "ThreatStatement",
-    "Array",
-    "Tensor",
-    "Mean",
-    "Update",
+    # Horizontal algorithms
+    "Synchronous",
     "Algorithm",
     "ClientRound",
-    "ClientWeights",
-    "UpdateTracking",
     "Pass",
     "Slots",
-    "add_to_trainable",
-    "apply_mean_update",
+    "Extra",
+    "Requirements",
+    "Feature",
+    "PARTIAL_TRAINING",
+    "FULL_BATCH",
+    "OptimizerConstraint",
+    "ClientWeights",
+    "UpdateTracking",
+    # Local training
+    "LocalWork",
+    "StepRule",
+    "StepContext",
+    "VectorizedRule",
+    "LossTerm",
+    "TrainingBatch",
+    "ForwardPass",
+    # Helpers for hooks
     "fedavg_step",
+    "apply_mean_update",
+    "add_to_trainable",
+    "pack_vectors",
+    "get_positive_scalar",
     "find_optimizer",
     "get_optimizer",
-    "get_positive_scalar",
-    "pack_vectors",
     "count_labels",
     "count_logits",
     "to_output_offsets",
@@ -137,5 +188,95 @@ __all__ = [
     "match_tensors",
     "select_batch_norm",
     "select_head",
-    "Synchronous",
+    # Aggregation stages
+    "Stage",
+    "ClientStage",
+    "ServerStage",
+    "Codec",
+    "Expected",
+    "Projection",
+    "StageContext",
+    "StageState",
+    "RoundContext",
+    "Draws",
+    "StageFacts",
+    "UpdateHandling",
+    "WeightHandling",
+    "Aggregation",
+    "CollectRequest",
+    "Collected",
+    # The values that pass through the stages
+    "Update",
+    "Bounded",
+    "Encoded",
+    "Mean",
+    "Noised",
+    # Robust rules
+    "Rule",
+    "Tolerant",
+    "RuleContext",
+    "Vectors",
+    "Combined",
+    # Learners
+    "Learner",
+    "Capabilities",
+    "OptimizerInfo",
+    "TrainingSetting",
+    "read_settings",
+    "LearnerFacts",
+    "Metrics",
+    "BatchLearner",
+    "TreeLearner",
+    "SupportsAdapters",
+    "SupportsBatchFit",
+    "SupportsConstantBuffers",
+    "SupportsDP",
+    "SupportsFreezing",
+    "SupportsGradients",
+    "SupportsLocalStatistics",
+    "SupportsNativeModel",
+    "SupportsNotes",
+    "SupportsOutputScale",
+    "SupportsPredict",
+    "SupportsRepresentations",
+    "SupportsSampleWeights",
+    "SupportsSplit",
+    "SupportsUnsharedTensors",
+    # Protocols
+    "Protocol",
+    "Terms",
+    "Role",
+    "sent_by",
+    "View",
+    "Party",
+    "broadcast",
+    "gather",
+    "at_least",
+    "Arrived",
+    "ProtocolFacts",
+    "BatchFacts",
+    "EvaluationFacts",
+    "NoiseFacts",
+    "VerticalFacts",
+    "ThreatModel",
+    "ThreatStatement",
+    # Messages
+    "Message",
+    "Numbered",
+    "Progress",
+    "Withdraw",
+    "Excused",
+    "OBSERVER",
+    "OWNER",
+    # Models, data, randomness and settings
+    "Params",
+    "Layout",
+    "Tensor",
+    "Array",
+    "all_finite",
+    "Examples",
+    "Shard",
+    "LocalData",
+    "Key",
+    "validation",
 ]

@@ -30,6 +30,8 @@ from hansa.deployment.machine.gateway_settings import TOKEN_SECRET_FILE, Gateway
 from hansa.errors import ConfigError
 from hansa.fleet.intake.folder import FOLDER
 
+__all__ = ["issue_token"]
+
 MIN_SECRET_BYTES: Final = 32
 """RFC 7518, section 3.2: an HS256 key is at least as long as the hash."""
 CLOCK_SKEW_SECONDS: Final = 30.0

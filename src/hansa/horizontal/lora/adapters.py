@@ -6,11 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from hansa.algorithms import Array, Layout, Learner, Params
+from hansa.algorithms import Array, Layout, Learner, Params, Party, Role, SupportsAdapters
 from hansa.config import validation
-from hansa.core.learner import SupportsAdapters
-from hansa.core.party import Party
-from hansa.core.protocol import Role
 from hansa.errors import ConfigError
 
 

@@ -11,6 +11,7 @@ from typing import Any, Final, final
 
 from hansa.algorithms import (
     PARTIAL_TRAINING,
+    Aggregation,
     Algorithm,
     ClientRound,
     Layout,
@@ -18,6 +19,7 @@ from hansa.algorithms import (
     LocalWork,
     Params,
     Requirements,
+    Role,
     Slots,
     Synchronous,
     Tensor,
@@ -26,7 +28,6 @@ from hansa.algorithms import (
     fedavg_step,
 )
 from hansa.config import validation
-from hansa.core.protocol import Aggregation, Role
 from hansa.errors import ConfigError
 from hansa.horizontal.lora.adapters import (
     add_roster_check,

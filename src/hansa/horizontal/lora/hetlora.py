@@ -13,6 +13,7 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.algorithms import (
+    Aggregation,
     Algorithm,
     Array,
     ClientRound,
@@ -23,6 +24,7 @@ from hansa.algorithms import (
     Mean,
     Params,
     Requirements,
+    Role,
     Slots,
     Synchronous,
     Tensor,
@@ -30,7 +32,6 @@ from hansa.algorithms import (
     Update,
     get_positive_scalar,
 )
-from hansa.core.protocol import Aggregation, Role
 from hansa.horizontal.lora.adapters import (
     add_roster_check,
     check_model_rank,

@@ -20,29 +20,30 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.algorithms import (
+    Aggregation,
     Algorithm,
     Array,
     ClientRound,
     Examples,
     Feature,
+    Key,
     Learner,
     LocalWork,
     Mean,
+    Metrics,
     Params,
     Pass,
     Requirements,
+    Role,
     Slots,
     Synchronous,
     Tensor,
     ThreatModel,
     Update,
+    all_finite,
     apply_mean_update,
 )
 from hansa.config import validation
-from hansa.core.learner import Metrics
-from hansa.core.protocol import Aggregation, Role
-from hansa.core.rng import Key
-from hansa.core.tensor import all_finite
 from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(

@@ -14,10 +14,12 @@ import numpy as np
 from hansa.algorithms import (
     Algorithm,
     Array,
+    BatchFacts,
     ClientRound,
     Feature,
     Learner,
     LocalWork,
+    ProtocolFacts,
     Requirements,
     StepContext,
     Synchronous,
@@ -28,7 +30,6 @@ from hansa.algorithms import (
     select_changed,
 )
 from hansa.config import validation
-from hansa.core.protocol import BatchFacts, ProtocolFacts
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 

@@ -13,6 +13,7 @@ from hansa.algorithms import (
     FULL_BATCH,
     Algorithm,
     Array,
+    BatchFacts,
     ClientRound,
     Feature,
     Learner,
@@ -20,13 +21,13 @@ from hansa.algorithms import (
     Mean,
     OptimizerConstraint,
     Params,
+    ProtocolFacts,
     Requirements,
     Slots,
     Synchronous,
     ThreatModel,
     apply_mean_update,
 )
-from hansa.core.protocol import BatchFacts, ProtocolFacts
 
 THREAT_MODEL: Final = ThreatModel(
     "A single full-batch step reveals a client's exact gradient, from which examples are easier to reconstruct than"

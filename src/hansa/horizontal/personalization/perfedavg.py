@@ -17,11 +17,13 @@ import numpy as np
 from hansa.algorithms import (
     Algorithm,
     Array,
+    BatchFacts,
     ClientRound,
     ClientWeights,
     Feature,
     Learner,
     LocalWork,
+    ProtocolFacts,
     Requirements,
     Slots,
     StepContext,
@@ -35,7 +37,6 @@ from hansa.algorithms import (
     select_changed,
 )
 from hansa.config import validation
-from hansa.core.protocol import BatchFacts, ProtocolFacts
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 

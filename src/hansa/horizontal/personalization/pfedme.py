@@ -11,6 +11,7 @@ from typing import Any, Final, final
 from hansa.algorithms import (
     Algorithm,
     Array,
+    BatchFacts,
     ClientRound,
     ClientWeights,
     Feature,
@@ -18,6 +19,7 @@ from hansa.algorithms import (
     LocalWork,
     Mean,
     Params,
+    ProtocolFacts,
     Requirements,
     Slots,
     StepContext,
@@ -32,7 +34,6 @@ from hansa.algorithms import (
     select_changed,
 )
 from hansa.config import validation
-from hansa.core.protocol import BatchFacts, ProtocolFacts
 from hansa.errors import PlanError
 
 THREAT_MODEL: Final = ThreatModel(
