@@ -26,8 +26,8 @@ from hansa.algorithms import (
     ThreatModel,
     Update,
     apply_mean_update,
+    validation,
 )
-from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 

@@ -29,8 +29,8 @@ from hansa.algorithms import (
     Update,
     find_optimizer,
     get_positive_scalar,
+    validation,
 )
-from hansa.config import validation
 from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(

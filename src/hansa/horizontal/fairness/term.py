@@ -8,8 +8,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, final
 
-from hansa.algorithms import Algorithm, ClientWeights, Feature, Learner, Requirements, Synchronous, ThreatModel
-from hansa.config import validation
+from hansa.algorithms import (
+    Algorithm,
+    ClientWeights,
+    Feature,
+    Learner,
+    Requirements,
+    Synchronous,
+    ThreatModel,
+    validation,
+)
 from hansa.horizontal.fairness.tilted_average import make_tilted_average
 
 THREAT_MODEL: Final = ThreatModel(

@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from hansa.algorithms import Array, Layout, Learner, Params, Party, Role, SupportsAdapters
-from hansa.config import validation
+from hansa.algorithms import Array, Layout, Learner, Params, Party, Role, SupportsAdapters, validation
 from hansa.errors import ConfigError
 
 

@@ -24,8 +24,8 @@ from hansa.algorithms import (
     ThreatModel,
     Update,
     fedavg_step,
+    validation,
 )
-from hansa.config import validation
 from hansa.horizontal.lora.adapters import compute_delta, find_adapters, list_base_weights, resolve_scale
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")

@@ -26,8 +26,8 @@ from hansa.algorithms import (
     ThreatModel,
     Update,
     fedavg_step,
+    validation,
 )
-from hansa.config import validation
 from hansa.errors import ConfigError
 from hansa.horizontal.lora.adapters import (
     add_roster_check,

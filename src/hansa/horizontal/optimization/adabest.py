@@ -30,8 +30,8 @@ from hansa.algorithms import (
     ThreatModel,
     Update,
     UpdateTracking,
+    validation,
 )
-from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 

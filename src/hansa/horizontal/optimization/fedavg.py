@@ -9,8 +9,18 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Final, final
 
-from hansa.algorithms import Algorithm, Array, Learner, Mean, Params, Slots, Synchronous, ThreatModel, fedavg_step
-from hansa.config import validation
+from hansa.algorithms import (
+    Algorithm,
+    Array,
+    Learner,
+    Mean,
+    Params,
+    Slots,
+    Synchronous,
+    ThreatModel,
+    fedavg_step,
+    validation,
+)
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 

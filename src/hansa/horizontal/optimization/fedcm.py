@@ -26,8 +26,8 @@ from hansa.algorithms import (
     ThreatModel,
     find_optimizer,
     get_positive_scalar,
+    validation,
 )
-from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(
     "Clients are stateless. Clipping does not bound one client's influence on the model, because the next momentum is"

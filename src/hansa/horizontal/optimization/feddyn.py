@@ -27,8 +27,8 @@ from hansa.algorithms import (
     ThreatModel,
     Update,
     UpdateTracking,
+    validation,
 )
-from hansa.config import validation
 from hansa.learners import objectives
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")

@@ -26,8 +26,8 @@ from hansa.algorithms import (
     count_logits,
     fedavg_step,
     to_output_offsets,
+    validation,
 )
-from hansa.config import validation
 from hansa.errors import PlanError
 from hansa.learners.metrics import of_numbers
 

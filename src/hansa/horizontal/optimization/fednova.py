@@ -31,8 +31,8 @@ from hansa.algorithms import (
     Update,
     find_optimizer,
     get_positive_scalar,
+    validation,
 )
-from hansa.config import validation
 from hansa.errors import RunError
 from hansa.learners import objectives
 

@@ -18,8 +18,8 @@ from hansa.algorithms import (
     Synchronous,
     ThreatModel,
     fedavg_step,
+    validation,
 )
-from hansa.config import validation
 from hansa.learners import objectives
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")

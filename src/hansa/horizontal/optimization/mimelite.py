@@ -31,8 +31,8 @@ from hansa.algorithms import (
     add_to_trainable,
     get_optimizer,
     pack_vectors,
+    validation,
 )
-from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(
     "A client's contribution holds two vectors: its model update, and the full-batch gradient at the global model,"

@@ -34,8 +34,8 @@ from hansa.algorithms import (
     fedavg_step,
     get_overrides,
     select_changed,
+    validation,
 )
-from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(
     extends="hansa.horizontal.engine.server",

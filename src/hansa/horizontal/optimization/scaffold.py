@@ -34,8 +34,8 @@ from hansa.algorithms import (
     add_to_trainable,
     find_optimizer,
     pack_vectors,
+    validation,
 )
-from hansa.config import validation
 from hansa.learners import objectives
 
 THREAT_MODEL: Final = ThreatModel(

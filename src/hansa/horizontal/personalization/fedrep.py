@@ -27,8 +27,8 @@ from hansa.algorithms import (
     Update,
     fedavg_step,
     select_head,
+    validation,
 )
-from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(
     extends="hansa.horizontal.engine.server",

@@ -26,8 +26,8 @@ from hansa.algorithms import (
     Tensor,
     ThreatModel,
     Update,
+    validation,
 )
-from hansa.config import validation
 from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
