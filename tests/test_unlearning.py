@@ -17,8 +17,9 @@ from hansa.data import FederatedData
 from hansa.errors import ConfigError
 from hansa.horizontal import FedEraser
 from hansa.simulation import FaultPlan
+from hansa.simulation.removed_parties import WithoutParty
 from hansa.testing import SmallData, regression
-from hansa.unlearning import WithoutParty, unlearn_party
+from hansa.unlearning import unlearn_party
 
 NAMES = [f"client-{i}" for i in range(8)]
 DATA = regression([6] * 8, names=NAMES)

@@ -46,8 +46,7 @@ from hansa.simulation.parties import Earlier, assign_for_plan, resolve_for_data
 from hansa.simulation.plan_data import is_plan_data, load_data, read_shared_examples
 from hansa.simulation.recording.build import Determinants, find_mismatches, has_other_size
 from hansa.simulation.recording.influence import trace_influence
-from hansa.simulation.removed_parties import WithoutParty as WithoutParty  # noqa: PLC0414
-from hansa.simulation.removed_parties import split_off_removed
+from hansa.simulation.removed_parties import WithoutParty, split_off_removed
 from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation
 from hansa.simulation.simulate import simulate

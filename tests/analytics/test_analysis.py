@@ -26,7 +26,7 @@ from hansa.analytics import (
     Statistics,
     Survival,
 )
-from hansa.analytics.analysis import Question
+from hansa.analytics.rounds.messages import Question
 from hansa.errors import ConfigError, PlanError, RunError
 from hansa.simulation import Crash, FaultPlan
 from hansa.testing import laws

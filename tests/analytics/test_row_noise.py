@@ -27,7 +27,7 @@ from hansa.analytics import (
     Statistics,
     Table,
 )
-from hansa.analytics.analysis import LastAnswer, Question
+from hansa.analytics.rounds.messages import LastAnswer, Question
 from hansa.core.protocol import Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageRefused, PlanError, RunError

@@ -15,7 +15,7 @@ from hansa.deployment.worker import setup
 from hansa.deployment.worker.data import binding, loading
 from hansa.errors import DataError
 from hansa.simulation.modified_data import TransformedData
-from hansa.unlearning import WithoutParty
+from hansa.simulation.removed_parties import WithoutParty
 
 ROWS = 60
 FRAME = pd.DataFrame({

@@ -12,8 +12,8 @@ from msgspec import structs
 import hansa as hs
 from hansa.aggregation import Contribution
 from hansa.analytics import Analysis, Histogram
-from hansa.analytics.analysis import Question
 from hansa.analytics.disclosure.output_checks import PublicState
+from hansa.analytics.rounds.messages import Question
 from hansa.analytics.rounds.setup import CHECKER_ROUNDS
 from hansa.core.disclosure import DisclosureRules, OutputChecker
 from hansa.core.examples import Examples

@@ -56,9 +56,7 @@ from hansa.analytics.query import Answer, Query, State, Sums
 from hansa.analytics.rounds import party, server
 from hansa.analytics.rounds.exchange import Exchange, ask_and_sum, make_sum
 from hansa.analytics.rounds.left_out import add_empty_lines
-from hansa.analytics.rounds.messages import Inquiry as Inquiry  # noqa: PLC0414 - 0.3.0 defined the three here
-from hansa.analytics.rounds.messages import LastAnswer as LastAnswer  # noqa: PLC0414
-from hansa.analytics.rounds.messages import Question as Question  # noqa: PLC0414
+from hansa.analytics.rounds.messages import Inquiry, LastAnswer, Question
 from hansa.analytics.rounds.party import PartyRows, ReleasedVector
 from hansa.analytics.rounds.questions import PreparedQuestion, QuestionReader
 from hansa.analytics.rounds.setup import DEFAULT_MAX_ABS_SUM, QuerySetup

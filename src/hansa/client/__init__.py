@@ -28,7 +28,7 @@ from hansa.client.nvflare import (
     shutdown,
     system_info,
 )
-from hansa.client.session import Task
+from hansa.client.task import Task
 from hansa.client.tracking import AnalyticsDataType, log
 from hansa.client.trainers import patch
 

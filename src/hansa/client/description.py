@@ -92,7 +92,7 @@ class Description:
         if not (self.unsent or self.is_nested or has_ties or self.adapters):
             return b""
 
-        # Release 0.4.0 rejects an unknown field. It only tests whether is_torch is true, and passes its value on.
+        # Model files store this text, and compare it as a fingerprint. In their format, is_torch also holds the adapters.
         fields = asdict(self)
         adapters = fields.pop("adapters")
         if adapters:

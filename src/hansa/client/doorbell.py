@@ -1,7 +1,7 @@
 """A named pipe by which one process ends another's pause between two looks into the exchange folder.
 
-It is only a hint, and carries no information. Where it does not work, as between the machines of a cluster or with an
-earlier release on the other side, each pause simply lasts its full length.
+It is only a hint, and carries no information. Where it does not work, as between the machines of a cluster, each pause
+simply lasts its full length.
 """
 
 from __future__ import annotations

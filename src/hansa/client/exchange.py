@@ -56,9 +56,8 @@ def load_site_variables() -> None:
     if not folder:
         return
 
-    with contextlib.suppress(FileNotFoundError):  # a node of an earlier release writes none
-        for name, value in json.loads(Path(folder, SITE).read_bytes()).items():
-            os.environ.setdefault(name, value)
+    for name, value in json.loads(Path(folder, SITE).read_bytes()).items():
+        os.environ.setdefault(name, value)
 
 
 def write_message(

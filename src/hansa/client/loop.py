@@ -18,13 +18,14 @@ from hansa.client.generators import preserve_generators
 from hansa.client.introspection import get_signature
 from hansa.client.models.tree import TreeView
 from hansa.client.models.views import make_view
-from hansa.client.session import NOT_LAUNCHED, Task, get_rank, get_session
+from hansa.client.session import NOT_LAUNCHED, get_rank, get_session
+from hansa.client.task import Task
 from hansa.client.tensors import ModelView
 from hansa.client.unsent import LOCAL_TENSORS
 
 SAVE_VARIABLE: Final = "HANSA_SAVE_MODEL"
 ROUNDS_VARIABLE: Final = "HANSA_ROUNDS"
-KEPT_OBJECTS: Final = "kept-objects.pt"
+_KEPT_OBJECTS: Final = "kept-objects.pt"
 
 
 def receive(timeout: float | None = None) -> Task | None:
@@ -298,19 +299,19 @@ def isolate_evaluation(model: Any) -> Iterator[None]:
 def _save_objects(task: Task, objects: Sequence[Any]) -> None:
     """Save the ``state_dict`` of each object in the task's state folder."""
     if objects and get_rank() == 0:
-        sys.modules["torch"].save([stateful.state_dict() for stateful in objects], task.state / KEPT_OBJECTS)
+        sys.modules["torch"].save([stateful.state_dict() for stateful in objects], task.state / _KEPT_OBJECTS)
 
 
 def _restore_objects(task: Task, objects: Sequence[Any]) -> None:
     """Load what :func:`_save_objects` saved in an earlier round, if anything."""
     if objects:
-        for stateful, state in zip(objects, read_kept_states(task)):
+        for stateful, state in zip(objects, _read_kept_states(task)):
             stateful.load_state_dict(state)
 
 
-def read_kept_states(task: Task) -> list[Any]:
+def _read_kept_states(task: Task) -> list[Any]:
     """Return the ``state_dict`` of each object that an earlier round kept."""
-    path = task.state / KEPT_OBJECTS
+    path = task.state / _KEPT_OBJECTS
     if not path.exists():
         return []
     return list(sys.modules["torch"].load(path, map_location="cpu", weights_only=True))

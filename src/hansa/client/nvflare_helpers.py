@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 from hansa.client.fl_model import FLModel, MetaKey
 from hansa.client.introspection import get_signature
 from hansa.client.loop import receive, send
-from hansa.client.session import Task
+from hansa.client.task import Task
 
 
 class FLMetaKey(MetaKey):

@@ -79,7 +79,10 @@ class RoundSpec:
         return requests
 
     def encode(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the entries for a task's header, and the arrays that its file holds beside the model."""
+        """Return the entries for a task's header, and the arrays that its file holds beside the model.
+
+        A script's environment may have its own copy of Hansa, which is upgraded separately, so keep this layout as it is.
+        """
         requests = {name: getattr(self, name) for name in self.list_requests()}
         arrays = {}
 
@@ -92,12 +95,11 @@ class RoundSpec:
             requests["logit_offsets"] = True
             arrays[_LOGIT_OFFSETS] = self.logit_offsets
         if self.dp_sgd is not None:
-            # An earlier release's client fails on a setting that it does not know, but leaves out such a request.
+            # The kind of noise is a request of its own.
             settings = asdict(self.dp_sgd)
             requests["dp_sgd_noise"] = {"is_shared": settings.pop("is_shared")}
             requests["dp_sgd"] = settings
 
-        # The client of release 0.3.0 knows only the proximal term, and reads it from the top level.
         proximal_mu = requests.pop("proximal_mu", 0.0)
         return {"proximal_mu": proximal_mu, "requests": requests}, arrays
 
@@ -105,7 +107,7 @@ class RoundSpec:
     def decode(cls, header: Mapping[str, Any], read_array: Callable[[str], Any]) -> RoundSpec:
         """Invert :meth:`encode`.
 
-        A later release's requests are left out. The answer then does not list them as applied, and the node rejects it.
+        Unknown requests are left out. The answer then does not list them as applied, and the node rejects it.
         """
         known = {item.name for item in fields(cls)}
         requests = {name: value for name, value in header.get("requests", {}).items() if name in known}
@@ -141,7 +143,10 @@ class Receipt:
     mean_gradients: Mapping[str, Any] = field(default_factory=dict)
 
     def encode(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the entry for an answer's header, and the arrays that its file holds beside the model."""
+        """Return the entry for an answer's header, and the arrays that its file holds beside the model.
+
+        A script's environment may have its own copy of Hansa, which is upgraded separately, so keep this layout as it is.
+        """
         entry = {
             "applied": list(self.applied),
             "stepped": list(self.stepped),

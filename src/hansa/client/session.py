@@ -23,7 +23,7 @@ from hansa.client.frozen import FrozenWeights
 from hansa.client.initial import build_snapshot, import_factory
 from hansa.client.models.tree import TreeView, load_tree
 from hansa.client.round_spec import Receipt, RoundSpec
-from hansa.client.task import Task as Task  # noqa: PLC0414 - also imported from here
+from hansa.client.task import Task
 from hansa.client.tensors import ModelView, is_sharded, to_array
 from hansa.client.unsent import read_local_tensors
 

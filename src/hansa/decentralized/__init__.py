@@ -73,7 +73,3 @@ __all__ = [
     "mixing_matrix",
     "spectral_gap",
 ]
-
-# Names of 0.3.0. A star import provides them, and the API reference omits them.
-DPSGD = DecentralizedSGD
-__all__ += ["DPSGD"]

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from hansa.aggregation.compression.downlink import hash_model
 from hansa.aggregation.statistics.exact_sum import make_summation
-from hansa.analytics.analysis import Question
+from hansa.analytics.rounds.messages import Question
 from hansa.core.learner import Learner
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.message import Message

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import NamedTuple, final
 
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
-from hansa.monitoring.spans import DEFAULT_ENDPOINT as DEFAULT_ENDPOINT  # noqa: PLC0414
 from hansa.monitoring.spans import Span, SpanExporter, read_endpoint, trace_of
 
 

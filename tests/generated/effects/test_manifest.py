@@ -14,7 +14,8 @@ import pytest
 import hansa as hs
 from hansa.errors import ConfigError, ResumeError
 from hansa.simulation.plan_data import load_data
-from hansa.unlearning import WithoutParty, unlearn_party
+from hansa.simulation.removed_parties import WithoutParty
+from hansa.unlearning import unlearn_party
 from tests.generated.effects.determinants import DETERMINANTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:the data is encoded as for the earlier model")]

@@ -30,14 +30,8 @@ from hansa.vertical import (
 from hansa.vertical.engine.aligned_rows import fingerprint_ids
 from hansa.vertical.engine.receive import expect_from_each
 from hansa.vertical.inference import service_state
-from hansa.vertical.inference.service import (
-    ServedRows,
-    ServiceClosed,
-    ServiceQuestion,
-    ServiceState,
-    ServiceStateV1,
-    charge_quota,
-)
+from hansa.vertical.inference.service import ServedRows, ServiceClosed, ServiceQuestion, ServiceState, ServiceStateV1
+from hansa.vertical.inference.service_host import charge_quota
 from tests.vertical.inference.cases import LATENCY, imputed_data, new_rows, predictions_by_row
 
 SERVICE = hs.Plan(PredictionService(max_rows_per_day=20), inputs={"model": "run:model"})

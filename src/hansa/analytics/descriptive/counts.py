@@ -11,7 +11,6 @@ from typing import Any, ClassVar, cast, final
 
 import numpy as np
 
-from hansa.analytics.descriptive.contingency import Contingency as Contingency  # noqa: PLC0414 - its module in 0.2.0
 from hansa.analytics.factors.labels import Label, normalize_label
 from hansa.analytics.noise import add_count_uncertainty
 from hansa.analytics.options import Groupable, Weightable

@@ -123,7 +123,7 @@ def _verify(run: SavedRun, location: str, key: str, home: Path) -> str:
     if scores != collect_scores(run.records):
         raise AuditError("the coalitions' scores in the run's folder differ from those in the hub's log")
 
-    # Release 0.6.0 gave exactly 0 to a site that it took for a free rider.
+    # A stored log may give exactly 0 to a site that was taken for a free rider.
     is_truncated = all(len(training.members) != 1 for training in scores)
     null_players = sorted(party for party, value in logged_values.items() if is_truncated and value == 0)
     try:

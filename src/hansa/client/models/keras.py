@@ -64,7 +64,7 @@ class KerasView(ModelView):
 
 @final
 class _TorchNamedView(TorchView):
-    """A Keras model on PyTorch under the names of its torch parameters, which the model files of 0.3.0 have."""
+    """A Keras model on PyTorch under the names of its torch parameters, for a stored model that has those names."""
 
     def list_tensors(self) -> dict[str, ModelTensor]:
         # To PyTorch, every variable without gradients looks frozen. Moving statistics differ between the parties, though,

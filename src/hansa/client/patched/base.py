@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from collections.abc import Callable, Collection
 from functools import partial
@@ -11,12 +10,12 @@ from typing import Any, Final, NamedTuple
 from hansa.client import loop
 from hansa.client.fl_model import MetaKey
 from hansa.client.round_spec import RoundSpec
-from hansa.client.session import Task, get_rank, get_session
+from hansa.client.session import get_rank, get_session
+from hansa.client.task import Task
 from hansa.client.torch.resuming import ResumePoint
 from hansa.client.torch.state_file import read_state, write_state
 
 _STATE: Final = "hansa-trainer.safetensors"
-_FORMER_PROGRESS: Final = "progress.json"
 
 
 class TrainedRound(NamedTuple):
@@ -34,15 +33,6 @@ class Evaluated(NamedTuple):
     output: Any
     examples: int
     metrics: dict[str, float]
-
-
-class FormerState(NamedTuple):
-    """A patched trainer's state as release 0.3.0 wrote it: its counters, and the ``state_dict`` of each optimizer and scheduler."""
-
-    epochs: int
-    steps: int
-    optimizers: list[dict[str, Any]]
-    schedulers: list[dict[str, Any]]
 
 
 class PatchedTrainer:
@@ -107,10 +97,6 @@ class PatchedTrainer:
                 f"hansa.client: {argument} is ignored, because it would replace the global model. Hansa restores the optimizer"
                 " and the progress itself. To start from a checkpoint's weights, load them into the model first\n"
             )
-
-    def convert_state(self, former: FormerState, elapsed: int) -> dict[str, Any]:
-        """Return the state from which the trainer continues a run that release 0.3.0 began, after ``elapsed`` rounds."""
-        raise NotImplementedError
 
     def serve(
         self,
@@ -192,8 +178,6 @@ class PatchedTrainer:
 
         if get_rank() == 0:
             write_state(task.state / _STATE, trained.state)
-            for name in (_FORMER_PROGRESS, loop.KEPT_OBJECTS):
-                (task.state / name).unlink(missing_ok=True)
 
         # A model that was written for NVFlare may set its own weight.
         meta = getattr(model, "__fl_meta__", None) or {}
@@ -209,8 +193,6 @@ class PatchedTrainer:
         state = {}
         if (task.state / _STATE).exists():
             state = read_state(task.state / _STATE)
-        elif (task.state / _FORMER_PROGRESS).exists():
-            state = self.convert_state(_read_former_state(task), elapsed)
 
         return ResumePoint(elapsed=elapsed, rounds=max(task.round, task.total_rounds or 1), state=state)
 
@@ -233,15 +215,3 @@ def reload_global_model() -> None:
     task = get_session().task
     assert task is not None
     loop.load_task(task)
-
-
-def _read_former_state(task: Task) -> FormerState:
-    progress = json.loads((task.state / _FORMER_PROGRESS).read_text())
-    states = loop.read_kept_states(task)
-
-    return FormerState(
-        epochs=progress["epochs"],
-        steps=progress["steps"],
-        optimizers=[state for state in states if "param_groups" in state],
-        schedulers=[state for state in states if "param_groups" not in state],
-    )

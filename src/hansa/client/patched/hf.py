@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final, final
 
 from hansa.client import loop
-from hansa.client.patched.base import Evaluated, FormerState, PatchedTrainer, TrainedRound, reload_global_model
+from hansa.client.patched.base import Evaluated, PatchedTrainer, TrainedRound, reload_global_model
 from hansa.client.round_spec import RoundSpec
 from hansa.client.session import get_session
 from hansa.client.torch.hf_round import RoundTrainer, run_evaluation
@@ -110,13 +110,6 @@ class PatchedHuggingFace(PatchedTrainer):
             return Evaluated(*run_evaluation(self.trainer, evaluate, kwargs.get("metric_key_prefix", "eval")))
         finally:
             self._is_scoring = False
-
-    def convert_state(self, former: FormerState, elapsed: int) -> dict[str, Any]:
-        state: dict[str, Any] = {"rounds": elapsed, "step": elapsed * self._rounds.count_steps(None, None)}
-        if former.optimizers:
-            state["optimizer"] = former.optimizers[0]
-            state["scheduler"] = former.schedulers[0]
-        return state
 
 
 def _remove_oldest_checkpoints(output: Path, last_step: int, limit: int | None) -> None:

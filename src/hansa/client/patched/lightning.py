@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, final
 
 from hansa.client import loop
-from hansa.client.patched.base import Evaluated, FormerState, PatchedTrainer, TrainedRound, reload_global_model
+from hansa.client.patched.base import Evaluated, PatchedTrainer, TrainedRound, reload_global_model
 from hansa.client.patched.lightning_checkpoints import list_checkpoint_callbacks, save_as_best_and_last
 from hansa.client.round_spec import RoundSpec
 from hansa.client.session import get_session
@@ -86,14 +86,6 @@ class PatchedLightning(PatchedTrainer):
 
     def save_final_model(self, model: Any, state: dict[str, Any]) -> list[str]:
         return save_as_best_and_last(self._package, self.trainer, model, state.get("owners", {}))
-
-    def convert_state(self, former: FormerState, elapsed: int) -> dict[str, Any]:
-        checkpoint = {
-            "global_step": former.steps,
-            "optimizer_states": former.optimizers,
-            "lr_schedulers": former.schedulers,
-        }
-        return {"rounds": elapsed, "checkpoint": checkpoint, "cursor": {"epoch": former.epochs, "batch": 0}}
 
     def _train_round(self, fit: Callable[[], None], point: ResumePoint, spec: RoundSpec) -> TrainedRound:
         trainer = self.trainer

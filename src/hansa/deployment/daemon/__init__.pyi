@@ -2,7 +2,6 @@ from hansa.deployment.daemon.hub import HUB_FILE as HUB_FILE
 from hansa.deployment.daemon.hub import found_federation as found_federation
 from hansa.deployment.daemon.hub import hub_settings as hub_settings
 from hansa.deployment.daemon.hub import run_hub as run_hub
-from hansa.deployment.daemon.lifecycle import OnStart as OnStart
 from hansa.deployment.daemon.lifecycle import Started as Started
 from hansa.deployment.daemon.node import NODE_FILE as NODE_FILE
 from hansa.deployment.daemon.node import gateway_settings as gateway_settings

@@ -8,10 +8,8 @@ from hansa.deployment.store.tables.mailbox import Parcel as Parcel
 from hansa.deployment.store.tables.members import Member as Member
 from hansa.deployment.store.tables.members import MemberTable as MemberTable
 from hansa.deployment.store.tables.node_runs import UNDER_WAY as UNDER_WAY
-from hansa.deployment.store.tables.node_runs import NodeRun as NodeRun
 from hansa.deployment.store.tables.node_runs import NodeRunTable as NodeRunTable
 from hansa.deployment.store.tables.privacy_spend import ExpenseTable as ExpenseTable
-from hansa.deployment.store.tables.privacy_spend import stored_expenses as stored_expenses
 from hansa.deployment.store.tables.queries import QuestionTable as QuestionTable
 from hansa.deployment.store.tables.runs import ACTIVE as ACTIVE
 from hansa.deployment.store.tables.runs import LEFT as LEFT

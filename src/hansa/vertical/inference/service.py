@@ -43,7 +43,6 @@ from hansa.vertical.inference.batch import ModelPart
 from hansa.vertical.inference.lookup import IdLookup
 from hansa.vertical.inference.service_guest import run_guest
 from hansa.vertical.inference.service_host import (
-    charge_quota,  # noqa: F401  (earlier releases defined it here)
     run_host,
 )
 from hansa.vertical.inference.service_messages import (
