@@ -19,8 +19,8 @@ from hansa.algorithms import (
     Requirements,
     Synchronous,
     ThreatModel,
+    validation,
 )
-from hansa.config import validation
 from hansa.horizontal.fairness.tilted_average import make_tilted_average
 
 THREAT_MODEL: Final = ThreatModel(

@@ -42,8 +42,8 @@ from hansa.algorithms import (
     Update,
     all_finite,
     apply_mean_update,
+    validation,
 )
-from hansa.config import validation
 from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(

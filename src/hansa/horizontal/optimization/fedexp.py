@@ -21,8 +21,8 @@ from hansa.algorithms import (
     Synchronous,
     ThreatModel,
     Update,
+    validation,
 )
-from hansa.config import validation
 from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(

@@ -24,8 +24,8 @@ from hansa.algorithms import (
     ThreatStatement,
     Update,
     fedavg_step,
+    validation,
 )
-from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(
     extends="hansa.horizontal.engine.server",

@@ -20,8 +20,8 @@ from hansa.algorithms import (
     ThreatStatement,
     fedavg_step,
     select_head,
+    validation,
 )
-from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(
     extends="hansa.horizontal.engine.server",

@@ -35,8 +35,8 @@ from hansa.algorithms import (
     get_optimizer,
     get_overrides,
     select_changed,
+    validation,
 )
-from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 

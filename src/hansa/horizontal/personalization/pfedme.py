@@ -32,8 +32,8 @@ from hansa.algorithms import (
     get_optimizer,
     get_overrides,
     select_changed,
+    validation,
 )
-from hansa.config import validation
 from hansa.errors import PlanError
 
 THREAT_MODEL: Final = ThreatModel(
