@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import hansa as hs
 from hansa.config import registry
-from hansa.config.schema import ONCE_REQUIRED
 from hansa.core.capabilities.checks import compare_components
 from hansa.core.capabilities.lookup import get_capabilities
 from hansa.core.site import uses_site
@@ -63,7 +62,7 @@ def build_protocol(name: str) -> Any:
     settings: dict[str, Any] = {}
     for field in dataclasses.fields(protocol_class):
         has_default = field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING
-        if field.init and (not has_default or ONCE_REQUIRED in field.metadata):
+        if field.init and not has_default:
             settings[field.name] = 2 if field.name in ("rounds", "cohort") else 0.01
 
     return protocol_class(**settings)

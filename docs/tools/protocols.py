@@ -26,8 +26,7 @@ import hansa as hs
 from docs.tools.docstrings import convert_inline_markup
 from docs.tools.maturity import describe_maturity
 from hansa.cli.plan_summary import Explanation, explanation
-from hansa.config import registry, schema, spellings
-from hansa.config.schema import ONCE_REQUIRED
+from hansa.config import registry, schema
 from hansa.config.stability import find_evidence
 from hansa.core import pipeline
 from hansa.core.protocol import OBSERVER, Role
@@ -149,11 +148,7 @@ def show(name: str) -> Shown:
         return _show_flower()
 
     kind = registry.find("protocols", name)
-    required = [
-        field.name
-        for field in fields(kind)
-        if field.init and (not _has_default(field) or ONCE_REQUIRED in field.metadata)
-    ]
+    required = [field.name for field in fields(kind) if field.init and not _has_default(field)]
     unknown = [setting for setting in required if setting not in SETTINGS]
     if unknown:
         raise ValueError(f"docs/tools/protocols.py: add a value for {name}'s required setting {unknown[0]} to SETTINGS")
@@ -446,7 +441,7 @@ def _settings(kind: type[Any]) -> str:
     for field in fields(kind):
         if field.init:
             default = f"`{_default(field)}`" if _has_default(field) else "required"
-            name = spellings.renames_of(kind).standard(field.name)
+            name = field.name
             rows.append(f"| `{name}` | {default} | {_markdown(descriptions.get(name, ''))} |".replace("\n", " "))
     return "\n".join(rows)
 
