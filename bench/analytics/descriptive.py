@@ -41,6 +41,6 @@ def measure(size: Size) -> Figures:
 
     seconds = time_interleaved({"ask": query, "pooled": pooled}, size.of(5, 1))
     expected = x.astype(np.float64).std(axis=0, ddof=1)
-    if not np.allclose(list(answers[0]["deviation"].values()), expected, rtol=1e-8):
+    if not np.allclose(list(answers[0]["std"].values()), expected, rtol=1e-8):
         raise Disagreement("standard deviations differ from the pooled table's")
     return [Figure("analytics/statistics", seconds["ask"], "s", "NumPy, pooled data", seconds["pooled"])]

@@ -82,7 +82,7 @@ def test_dropout_is_excluded_from_every_sum() -> None:
     )
     assert result["count"]["age"] == len(remaining) < ROWS
     assert result["mean"]["age"] == pytest.approx(remaining.astype(float).mean())
-    assert result["deviation"]["age"] == pytest.approx(remaining.astype(float).std(ddof=1))
+    assert result["std"]["age"] == pytest.approx(remaining.astype(float).std(ddof=1))
     assert any("restarts with 3 of 4 sites" in report.note for report in run.history)
 
 
@@ -115,7 +115,7 @@ def test_small_cells_are_suppressed() -> None:
     curve = answer(Survival("time", GRID), aggregation=SECURE, min_rows=40)
     at_risk = [int((time <= TIME).sum()) for time in GRID]
     assert 0 < at_risk[-1] < 40 < at_risk[-9]
-    for name in ("at_risk", "survival", "high"):
+    for name in ("at_risk", "survival", "ci_upper"):
         assert np.isnan(curve.columns[name]).tolist() == [count < 40 for count in at_risk]
     ends = answer(Quantiles(("age", "ward"), (0.01, 0.5, 1.0)), aggregation=SECURE, min_rows=5)
     assert np.isnan([ends["0.01"]["age"], ends["1"]["age"]]).all() and not np.isnan(ends["0.5"]["age"])

@@ -74,7 +74,7 @@ def test_incidence_without_competing_events_is_one_minus_survival():
     rows = ROWS.assign(cause=np.where(ROWS.days > 3, "relapse", "censored"))
     incidence, survival = (ask(make_query((), competing=label), rows).columns for label in ("death", None))
     np.testing.assert_allclose(np.add(incidence["incidence"], survival["survival"]), 1)
-    np.testing.assert_allclose(np.add(incidence["low"], survival["high"]), 1)
+    np.testing.assert_allclose(np.add(incidence["ci_lower"], survival["ci_upper"]), 1)
 
 
 @pytest.mark.slow
@@ -85,7 +85,7 @@ def test_split_follow_up_keeps_greenwood_and_the_log_rank_test():
 
     answer, whole = ask(query, split, person="patient"), ask(query, ROWS)
     assert answer.notes == pytest.approx(whole.notes, nan_ok=True) and "only split" in str(answer)
-    np.testing.assert_allclose(answer.columns["stage late low"], whole.columns["stage late low"])
+    np.testing.assert_allclose(answer.columns["stage late ci_lower"], whole.columns["stage late ci_lower"])
 
 
 @pytest.mark.slow
@@ -98,13 +98,13 @@ def test_copies_of_a_person_neither_narrow_nor_lengthen_a_curve(run):
     assert answer.notes == pytest.approx(
         single.notes | {"clusters": len(ROWS)}, nan_ok=True
     ) and "clustered by person" in str(answer)
-    np.testing.assert_allclose(answer.columns["stage late low"], single.columns["stage late low"])
+    np.testing.assert_allclose(answer.columns["stage late ci_lower"], single.columns["stage late ci_lower"])
 
 
 def test_group_in_one_cluster_has_no_interval():
     answer = ask(make_query(by="arm", cluster="centre"), ROWS.assign(centre=ROWS.site))
-    assert np.isnan([*answer.columns["arm surgery low"], answer.notes["p_value"]]).all()
-    assert np.isfinite(answer.columns["arm drug low"]).all()
+    assert np.isnan([*answer.columns["arm surgery ci_lower"], answer.notes["p_value"]]).all()
+    assert np.isfinite(answer.columns["arm drug ci_lower"]).all()
 
 
 @pytest.mark.slow
@@ -113,7 +113,7 @@ def test_nodes_round_for_chosen_clusters_and_need_more_than_a_few():
     assert all(text.startswith("~") for text in answer.get_texts("standard_error"))
 
     few = ask_nodes(make_query(cluster="chosen"), ROWS.assign(chosen=ROWS.patient == 0))
-    assert np.isnan([few.columns["low"], few.columns["standard_error"]]).all()
+    assert np.isnan([few.columns["ci_lower"], few.columns["standard_error"]]).all()
 
 
 def test_rows_without_a_cluster_are_excluded():

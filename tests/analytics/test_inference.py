@@ -154,7 +154,7 @@ def test_kaplan_meier_and_log_rank_match_lifelines(ask, seed):
         fit = lifelines.KaplanMeierFitter().fit(rows.days, rows.died, timeline=times)
         expected = np.column_stack([fit.survival_function_, fit.confidence_interval_])
         expected[(times > rows.days.max()) & (expected[:, 0] > 0)] = np.nan
-        curves = [answer.columns[f"arm {arm} {name}"] for name in ("survival", "low", "high")]
+        curves = [answer.columns[f"arm {arm} {name}"] for name in ("survival", "ci_lower", "ci_upper")]
         np.testing.assert_allclose(np.transpose(curves), expected, atol=1e-9)
         assert answer.notes[f"arm {arm} median"] == fit.median_survival_time_
 
@@ -336,7 +336,7 @@ def test_comparison_handles_empty_and_constant_groups(ask):
     frame = COHORT.assign(age=COHORT.age.mask(COHORT.ward == 2, 0.1), flat=0.1)
     answer = ask(GroupComparison("age", "ward", (2, 3, 10, 41000121)), frame)
     expected = stats.f_oneway(*(rows.age for _, rows in frame.groupby("ward")))
-    assert answer.notes["f"] == pytest.approx(expected.statistic) and answer["deviation"]["ward 2"] == 0
+    assert answer.notes["f"] == pytest.approx(expected.statistic) and answer["std"]["ward 2"] == 0
     flat = ask(GroupComparison("flat", "ward", (2, 10, 41000121)), frame)
     assert np.isnan(flat.notes["p_value"]) and "constant" in str(flat) and "ward = 3 has no" in str(answer)
 

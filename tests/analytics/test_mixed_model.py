@@ -120,7 +120,7 @@ def test_logistic_model_maximizes_the_marginal_likelihood(sd, settings):
     expected, expected_errors, log_likelihood = fit_logistic(rows, start=np.array(estimates))
     np.testing.assert_allclose(estimates, expected, atol=1e-4)
     np.testing.assert_allclose(errors, expected_errors, rtol=1e-3)
-    np.testing.assert_allclose(answer.columns["odds_ratio_low"], np.exp(answer.columns["low"]))
+    np.testing.assert_allclose(answer.columns["odds_ratio_low"], np.exp(answer.columns["ci_lower"]))
     assert answer.notes["log_likelihood"] == pytest.approx(log_likelihood, abs=1e-5) and answer.notes["rounds"] <= 12
 
 

@@ -153,7 +153,9 @@ ALL_QUERIES: Any = [
 @pytest.mark.parametrize("query", ALL_QUERIES, ids=lambda query: type(query).__name__)
 def test_overwhelming_noise_leaves_no_value(query: Query) -> None:
     answer = ask_with_noise(query, 1e5, seed=1)
-    values = pd.DataFrame(answer.columns, answer.rows).drop(columns=["standard_error", "low", "high"], errors="ignore")
+    values = pd.DataFrame(answer.columns, answer.rows).drop(
+        columns=["standard_error", "ci_lower", "ci_upper"], errors="ignore"
+    )
     if isinstance(query, analytics.Correlation):
         values = values.mask(np.eye(2, dtype=bool))
 
@@ -251,7 +253,7 @@ def test_noise_of_unknown_size_is_called_so() -> None:
 def test_histogram_withholds_counts_that_are_mostly_noise() -> None:
     answer = simulate(analytics.Histogram("age", (*range(20), 60)), record_level_dp=RecordLevelDP(1.0))
     table = get_uncertainty(answer)
-    assert answer.names == ["count", "standard_error", "low", "high"] and DOMINATED in answer.sentences
+    assert answer.names == ["count", "standard_error", "ci_lower", "ci_upper"] and DOMINATED in answer.sentences
     assert table.standard_error["from 60"] == pytest.approx(np.sqrt(3) * RecordLevelDP(1.0).deviation(1, 2))
     assert table.estimate[:20].count() < 6 and not (table < 0).any().any()
 
@@ -285,4 +287,3 @@ def test_uncertainty_is_shown_under_the_standard_names() -> None:
     assert moments.rows[:3] == ["age count", "age mean", "age std"]
     for table in (moments, counts):
         assert list(table.to_pandas())[1:] == ["standard_error", "ci_lower", "ci_upper"]
-        assert table["ci_lower"] == table["low"]

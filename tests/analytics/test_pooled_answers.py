@@ -61,7 +61,7 @@ def test_moments_ignore_unit_and_offset_behind_a_secure_sum(scale, shift):
     answer = ask(Statistics(names), frame, aggregation=SECURE)
     assert answer.columns["count"] == centred.count().tolist()
     np.testing.assert_allclose(np.subtract(answer.columns["mean"], shift), centred.mean(), rtol=1e-6)
-    np.testing.assert_allclose(answer.columns["deviation"], centred.std(), rtol=1e-9)
+    np.testing.assert_allclose(answer.columns["std"], centred.std(), rtol=1e-9)
     np.testing.assert_allclose(ask(Correlation(names), frame, aggregation=SECURE).values, centred.corr(), rtol=1e-9)
     shares = ask(PrincipalComponents(names, standardize=False), frame, aggregation=SECURE).values
     variances = np.linalg.eigvalsh(centred.dropna().cov())[::-1]
@@ -110,7 +110,7 @@ def test_suppression_counts_rows_and_not_weights():
     answer = ask(Histogram("x", (3, 20)), frame, {"weight": "w"}, SECURE, min_rows=5)
     np.testing.assert_allclose(answer.columns["count"], [np.nan, np.nan, 130e-9], rtol=1e-9)
     normalized = ask(Statistics(("y",)), FRAME.assign(w=1 / ROWS), {"weight": "w"})
-    assert normalized["deviation"]["y"] == pytest.approx(FRAME.y.std())
+    assert normalized["std"]["y"] == pytest.approx(FRAME.y.std())
 
 
 def test_weights_are_rejected_where_they_cannot_apply(monkeypatch):
@@ -167,7 +167,7 @@ def test_large_integers_and_dates_are_exact():
 def test_missing_values_are_handled_per_column():
     frame = FRAME.assign(empty=np.nan, ward=[None] * 7 + [*FRAME.ward[7:]])
     assert ask(DataQuality(("ward", "gappy")), frame)["missing"] == {"ward": 7, "gappy": FRAME.gappy.isna().sum()}
-    np.testing.assert_allclose(ask(Statistics(("empty", "x")), frame).columns["deviation"], [np.nan, FRAME.x.std()])
+    np.testing.assert_allclose(ask(Statistics(("empty", "x")), frame).columns["std"], [np.nan, FRAME.x.std()])
     medians = ask(Quantiles(("empty", "gappy"), (0.5,), method="linear"), frame).values[0]
     np.testing.assert_allclose(medians, [np.nan, FRAME.gappy.median()])
     with pytest.raises(Exception, match="infinite value"):

@@ -37,7 +37,7 @@ def test_moments() -> None:
     assert result["count"] == {"age": ROWS, "dose": ROWS}
     np.testing.assert_allclose([*result["mean"].values()], [AGE.mean(), DOSE.mean()], rtol=1e-12)
     # The dose's mean is 3,000 standard deviations, so a naive sum of squares would lose precision.
-    np.testing.assert_allclose([*result["deviation"].values()], [AGE.std(ddof=1), DOSE.std(ddof=1)], rtol=1e-10)
+    np.testing.assert_allclose([*result["std"].values()], [AGE.std(ddof=1), DOSE.std(ddof=1)], rtol=1e-10)
     table = np.corrcoef([AGE, DOSE, WARD])
     np.testing.assert_allclose([*answer(Correlation(NAMES[:3])).columns.values()], table, atol=1e-10)
     values, vectors = np.linalg.eigh(table)
@@ -60,7 +60,7 @@ def test_known_range_saves_a_round_and_gives_histograms() -> None:
     result: Any = run.results["server"]
     columns = [AGE, DOSE, WARD]
     np.testing.assert_allclose([*result["mean"].values()], np.mean(columns, axis=1), rtol=1e-12)
-    np.testing.assert_allclose([*result["deviation"].values()], np.std(columns, axis=1, ddof=1), rtol=1e-10)
+    np.testing.assert_allclose([*result["std"].values()], np.std(columns, axis=1, ddof=1), rtol=1e-10)
     for name, values, minimum, maximum in zip(names, columns, low, high, strict=True):
         expected = np.histogram(values, 4, (minimum, maximum))[0].astype(float)
         few = (expected > 0) & (expected < 5)
@@ -73,9 +73,7 @@ def test_narrow_range_does_not_clip_values() -> None:
     """With clipping to a narrow range, the mean would reveal the fraction of rows above it."""
     oldest = float(AGE.max())
     result = answer(Statistics(("age",), (oldest - 0.02,), (oldest - 0.01,)), min_rows=5)
-    assert result["mean"]["age"] == pytest.approx(AGE.mean()) and result["deviation"]["age"] == pytest.approx(
-        AGE.std(ddof=1)
-    )
+    assert result["mean"]["age"] == pytest.approx(AGE.mean()) and result["std"]["age"] == pytest.approx(AGE.std(ddof=1))
     with pytest.raises(ConfigError, match="duplicate name in columns"):
         Statistics(("age", "age"), (40.0, 41.0), (50.0, 51.0), bins=2)
 
@@ -165,7 +163,9 @@ def test_regression_matches_pooled_mle(family: Any, ridge: float) -> None:
         likelihood = np.log(np.where(target == 1, mean, 1 - mean)).sum()
         assert result.notes["log_likelihood"] == pytest.approx(likelihood, rel=1e-9)
     wide = (stats.t(ROWS - 3) if family == "linear" else stats.norm).ppf(0.975) * errors
-    np.testing.assert_allclose([result.columns["low"], result.columns["high"]], [beta - wide, beta + wide], rtol=1e-6)
+    np.testing.assert_allclose(
+        [result.columns["ci_lower"], result.columns["ci_upper"]], [beta - wide, beta + wide], rtol=1e-6
+    )
     if family == "linear":
         assert result["p_value"]["ward"] == pytest.approx(2 * stats.t.sf(abs(beta[2] / errors[2]), ROWS - 3), rel=1e-6)
 
@@ -195,7 +195,7 @@ def test_kaplan_meier_and_log_rank_match_pooled_data() -> None:
         died, risk = int((DIED & (time == TIME)).sum()), int((time <= TIME).sum())
         alive, spread = alive * (1 - died / risk), spread + died / (risk * max(1, risk - died))
         interval = [alive - 1.959964 * alive * spread**0.5, alive + 1.959964 * alive * spread**0.5]
-        row = [result[name][f"{time:g}"] for name in ("survival", "low", "high")]
+        row = [result[name][f"{time:g}"] for name in ("survival", "ci_lower", "ci_upper")]
         assert row == pytest.approx([alive, *np.clip(interval, 0, 1)])
     groups = answer(Survival("time", GRID, by="ward", groups=(0.0, 1.0)))
     samples = [stats.CensoredData.right_censored(TIME[ward == WARD], ~DIED[ward == WARD]) for ward in (0, 1)]

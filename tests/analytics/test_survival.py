@@ -66,7 +66,7 @@ def test_curves_medians_and_restricted_means_equal_lifelines(grid, entry):
     for stage, rows in frame.groupby("stage"):
         curve = fit_curve(rows, entry=rows.enrolled if entry else None)
         expected = np.column_stack([curve.predict(list(TIMES)), curve.confidence_interval_.asof(list(TIMES))])
-        shown = [answer.columns[f"stage {stage} {name}"] for name in ("survival", "low", "high")]
+        shown = [answer.columns[f"stage {stage} {name}"] for name in ("survival", "ci_lower", "ci_upper")]
         np.testing.assert_allclose(np.transpose(shown), expected, atol=1e-9)
 
         medians = np.append(curve.median_survival_time_, median_survival_times(curve.confidence_interval_))
@@ -192,7 +192,7 @@ def test_robust_intervals_are_the_infinitesimal_jackknife():
 
     estimates, errors = compute_jackknife(estimate, frame.survey.to_numpy())
     answer = ask(make_query(by=None, report_at=(20,), horizon=35, robust=True), frame, weight="survey")
-    lower_limits = [answer["low"]["20"], answer.tables["summary"]["restricted_mean_low"]["all"]]
+    lower_limits = [answer["ci_lower"]["20"], answer.tables["summary"]["restricted_mean_low"]["all"]]
     np.testing.assert_allclose(lower_limits, estimates - 1.959964 * errors, rtol=1e-5)
 
 

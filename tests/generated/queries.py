@@ -75,15 +75,15 @@ def _decode_rows(table, answer):
 
 
 def _describe(rows):
-    return {"count": rows.x.count(), "mean": rows.x.mean(), "deviation": rows.x.std()}
+    return {"count": rows.x.count(), "mean": rows.x.mean(), "std": rows.x.std()}
 
 
 @query("statistics", XZ, _describe)
 @query("statistics.no_target", XZ, _describe, target=None)
 def _statistics(table, ask):
     answer = ask(analytics.Statistics(_names(table)))
-    mean, deviation = table.decode("x", answer["mean"][0]), answer["deviation"][0] / table.scale("x")
-    return {"count": answer["count"][0], "mean": mean, "deviation": deviation}
+    mean, deviation = table.decode("x", answer["mean"][0]), answer["std"][0] / table.scale("x")
+    return {"count": answer["count"][0], "mean": mean, "std": deviation}
 
 
 @query("correlation", (*XZ, "amount"), lambda rows: {"r": rows[[*XZ, "amount"]].corr()})

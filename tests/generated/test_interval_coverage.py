@@ -27,7 +27,9 @@ def measure_coverage(sizes):
     for seed, (people, family) in enumerate(zip(sizes, families, strict=True)):
         visits = make_visits(seed, people)[["site", "mrn", family, *EFFECTS]]
         answer = ask(Regression(tuple(EFFECTS), family, family), visits, person="mrn")
-        studies.append({name: answer["low"][name] <= truth <= answer["high"][name] for name, truth in EFFECTS.items()})
+        studies.append(
+            {name: answer["ci_lower"][name] <= truth <= answer["ci_upper"][name] for name, truth in EFFECTS.items()}
+        )
 
     is_covered = pd.DataFrame(studies)
     by_study = is_covered.mean(axis=1)

@@ -16,10 +16,10 @@ def tabulate_odds_ratios(estimates: dict[str, tuple[float, float]]) -> dict[str,
     columns = {
         "coefficient": [beta for beta, _ in estimates.values()],
         "standard_error": [error for _, error in estimates.values()],
-        "low": [beta - 1.959964 * error for beta, error in estimates.values()],
-        "high": [beta + 1.959964 * error for beta, error in estimates.values()],
+        "ci_lower": [beta - 1.959964 * error for beta, error in estimates.values()],
+        "ci_upper": [beta + 1.959964 * error for beta, error in estimates.values()],
     }
-    for ratio, name in (("odds_ratio", "coefficient"), ("odds_ratio_low", "low"), ("odds_ratio_high", "high")):
+    for ratio, name in (("odds_ratio", "coefficient"), ("odds_ratio_low", "ci_lower"), ("odds_ratio_high", "ci_upper")):
         columns[ratio] = [exp(value) for value in columns[name]]
     return columns
 
@@ -87,12 +87,12 @@ SURVIVAL = Answer.of(
     {
         "female 0 at_risk": [136, 88, 37, 17, 7],
         "female 0 survival": [1, 0.646584, 0.362221, 0.19343, 0.0796475],
-        "female 0 low": [1, 0.55991, 0.276636, 0.123521, 0.0358947],
-        "female 0 high": [1, 0.720477, 0.448212, 0.275127, 0.146014],
+        "female 0 ci_lower": [1, 0.55991, 0.276636, 0.123521, 0.0358947],
+        "female 0 ci_upper": [1, 0.720477, 0.448212, 0.275127, 0.146014],
         "female 1 at_risk": [90, 71, 33, 16, nan],
         "female 1 survival": [1, 0.842402, 0.560428, 0.367778, nan],
-        "female 1 low": [1, 0.748381, 0.438337, 0.246726, nan],
-        "female 1 high": [1, 0.903504, 0.665948, 0.489218, nan],
+        "female 1 ci_lower": [1, 0.748381, 0.438337, 0.246726, nan],
+        "female 1 ci_upper": [1, 0.903504, 0.665948, 0.489218, nan],
     },
     {"chi_squared": 9.88639, "p_value": 0.00166506},
     kind="survival",

@@ -34,7 +34,7 @@ def read_csv(path: Path) -> list[list[str]]:
 def test_data_frame_has_the_printed_columns_and_the_notes() -> None:
     frame = MODEL.to_pandas()
     assert list(frame.index) == MODEL.rows
-    assert frame["ci_lower"].to_dict() == MODEL["low"]
+    assert frame["ci_lower"].to_dict() == MODEL["ci_lower"]
     assert frame.attrs["notes"]["log_likelihood"] == -323.172
     assert frame.attrs["notes"]["rows read"] == 920
     assert frame.attrs["remarks"] == MODEL.sentences
@@ -79,7 +79,7 @@ def test_csv_guards_formulas_and_convertible_text(tmp_path: Path) -> None:
 
 
 def test_csv_keeps_a_formatted_p_value_and_names_rounded_notes(tmp_path: Path) -> None:
-    texts = {"p_value": ["0.830"] * len(MODEL.rows), "low": ["~1"] * len(MODEL.rows)}
+    texts = {"p_value": ["0.830"] * len(MODEL.rows), "ci_lower": ["~1"] * len(MODEL.rows)}
     structs.replace(MODEL, texts=texts, notes={"rows": 920, "events": 150}).to_csv(tmp_path)
     assert "0.830" in read_csv(tmp_path / "answer.csv")[1]
 
@@ -101,7 +101,7 @@ def test_workbook_has_every_table_and_note(tmp_path: Path) -> None:
 
     for sheet, table in zip(workbook.worksheets, TABLES.values(), strict=False):
         header, *rows = sheet.values
-        assert list(header[1:]) == table.headings
+        assert list(header[1:]) == table.names
         for row, label, cells in zip(rows, table.rows, zip(*table.list_cells(), strict=True), strict=False):
             assert list(row) == [label, *("–" if pd.isna(cell) else cell for cell in cells)]
         assert set(table.notes.items()) <= {row[:2] for row in rows}
@@ -174,7 +174,7 @@ def test_unwritable_file_is_a_config_error(tmp_path: Path) -> None:
 def test_print_shows_further_tables_within_120_columns() -> None:
     printed = str(STUDY)
     assert max(map(len, printed.splitlines())) <= 120
-    assert all(heading in printed for heading in make_view(SURVIVAL).headings)
+    assert all(heading in printed for heading in make_view(SURVIVAL).names)
     assert "== model / likelihood ratio tests ==" in printed
     assert "covariance" in printed and "0.0658153" not in printed
 

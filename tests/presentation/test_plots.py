@@ -58,7 +58,12 @@ def test_model_has_its_ratios_on_a_log_axis() -> None:
 
 
 def test_separation_does_not_squeeze_the_other_terms() -> None:
-    columns = {"coefficient": [0.7, 25.0], "low": [0.2, -9e4], "high": [1.2, math.inf], "odds_ratio": [2.0, 7e10]}
+    columns = {
+        "coefficient": [0.7, 25.0],
+        "ci_lower": [0.2, -9e4],
+        "ci_upper": [1.2, math.inf],
+        "odds_ratio": [2.0, 7e10],
+    }
     axes = draw(Answer.of(["age", "flag"], columns, kind="regression"))
     (one, _), (two, _) = axes.transData.transform([(1, 0), (2, 0)])
     assert two - one > 50
@@ -192,7 +197,7 @@ def test_text_from_data_is_no_markup(kind: str) -> None:
     assert "svg" in tags and "script" not in tags
 
 
-NAMES = ["count", "mean", "deviation", "low", "high", "coefficient", "survival", "distinct", "standard_error", "1/2"]
+NAMES = ["count", "mean", "std", "ci_lower", "ci_upper", "coefficient", "survival", "distinct", "standard_error", "1/2"]
 NAMES += [
     "odds_ratio",
     "weight",

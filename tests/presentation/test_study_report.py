@@ -153,11 +153,11 @@ def test_interval_has_enough_digits_but_none_that_were_not_released():
 
 
 def test_short_table_merges_intervals_but_not_levels_called_low_and_high():
-    curve = Answer.of(["30"], {"a survival": [0.86886], "a low": [0.86129], "a high": [0.87475]})
+    curve = Answer.of(["30"], {"a survival": [0.86886], "a ci_lower": [0.86129], "a ci_upper": [0.87475]})
     assert shorten_table(make_view(curve)).texts == {"a survival (95% CI)": ["0.869 (0.861 to 0.875)"]}
     assert shorten_table(make_view(Answer.of(["x"], {"dose none": [9], "dose low": [8], "dose high": [10]}))) is None
 
 
 def test_contrast_keeps_its_operators():
-    contrast = Answer.of(["dose[T.high] - dose[T.low]"], {"coefficient": [1], "low": [0], "high": [2]})
+    contrast = Answer.of(["dose[T.high] - dose[T.low]"], {"coefficient": [1], "ci_lower": [0], "ci_upper": [2]})
     assert shorten_table(make_view(contrast)).rows == ["dose[high] - dose[low]"]

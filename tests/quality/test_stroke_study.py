@@ -39,8 +39,8 @@ NAMES_IN_R = {
     "GLOBAL": "(global)",
     "n.risk": "at_risk",
     "surv": "survival",
-    "lower": "low",
-    "upper": "high",
+    "lower": "ci_lower",
+    "upper": "ci_upper",
     "rmean": "restricted_mean",
 }
 

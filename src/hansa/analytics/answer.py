@@ -11,7 +11,6 @@ from msgspec import UNSET, UnsetType, field, structs
 
 from hansa.analytics.fit import Fit
 from hansa.core.message import Message
-from hansa.core.renames.columns import to_standard_columns
 from hansa.core.tensor import Array
 from hansa.presentation.accounting import Accounting
 from hansa.presentation.answer_view import AnswerView, make_view
@@ -32,8 +31,7 @@ class Answer(Message, frozen=True, omit_defaults=True):
     parties: 4
 
     Args:
-        rows, names: the row and column labels. The columns that are printed as ``std``, ``ci_lower`` and ``ci_upper`` are
-            stored as ``deviation``, ``low`` and ``high``.
+        rows, names: the row and column labels.
         values: each column's values, one per row; NaN where suppressed as a small cell.
         notes: scalar results, by name.
         remarks: sentences that qualify the answer, such as an approximation or a fit that did not converge; see
@@ -116,10 +114,8 @@ class Answer(Message, frozen=True, omit_defaults=True):
         return dict(zip(self.names, self.values, strict=True))
 
     def __getitem__(self, column: str) -> dict[str, float]:
-        """Return one column, keyed by row label. ``column`` is its printed name, or its entry in ``names``."""
-        by_printed_name = dict(zip(to_standard_columns(self.names), self.values, strict=True))
-        values = (by_printed_name | self.columns)[column]
-        return dict(zip(self.rows, values, strict=True))
+        """Return one column, keyed by row label."""
+        return dict(zip(self.rows, self.columns[column], strict=True))
 
     def table(self) -> dict[str, Array]:
         """Return the answer as arrays by column, starting with the row labels."""
@@ -137,7 +133,7 @@ class Answer(Message, frozen=True, omit_defaults=True):
     # Exports and plots are imported when they are used, because a node that only answers queries needs none of them.
 
     def to_pandas(self) -> Any:
-        """Return the table as a pandas data frame, with the printed column names and NaN for suppressed cells.
+        """Return the table as a pandas data frame, with NaN for suppressed cells.
 
         Its ``attrs`` hold the ``notes`` and the ``remarks``. Each answer in ``tables`` gives a data frame of its own.
 

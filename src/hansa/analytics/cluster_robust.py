@@ -31,7 +31,7 @@ SEVERAL_ROWS: Final = "People have several rows"
 
 _FEW_CLUSTERS: Final = 100
 """In generated studies, the intervals reach their nominal coverage with this many people, and not with 40."""
-_INFERENCE: Final = re.compile(r"(.*[ _])?(p_value|p_kruskal|standard_error|low)", re.DOTALL)
+_INFERENCE: Final = re.compile(r"(.*[ _])?(p_value|p_kruskal|standard_error|ci_lower|low)", re.DOTALL)
 _ALL_INFERENCE: Final = "the standard errors, intervals and tests"
 
 

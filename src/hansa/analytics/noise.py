@@ -20,7 +20,6 @@ import numpy as np
 from msgspec import structs
 
 from hansa.analytics.query import NOISE_STD, RECORD_LEVEL_NOISE, Answer, Sums
-from hansa.core.renames.columns import to_standard_columns
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 
@@ -172,23 +171,22 @@ class Noise:
 def add_uncertainty(answer: Answer, estimates: Mapping[str, Estimates]) -> Answer:
     """Return the answer with noisy estimates in place of the named columns, and with their errors and intervals.
 
-    An answer that is a single column of counts gets the columns ``standard_error``, ``low`` and ``high``. Any other keeps its
+    An answer that is a single column of counts gets the columns ``standard_error``, ``ci_lower`` and ``ci_upper``. Any other keeps its
     columns, and gets the table ``uncertainty`` with a row for each estimate.
     """
     columns = answer.columns | {name: column.shown.tolist() for name, column in estimates.items()}
     tables = dict(answer.tables)
     spread = {
         "standard_error": np.column_stack([column.standard_error for column in estimates.values()]).ravel().tolist(),
-        "low": np.column_stack([column.low for column in estimates.values()]).ravel().tolist(),
-        "high": np.column_stack([column.high for column in estimates.values()]).ravel().tolist(),
+        "ci_lower": np.column_stack([column.low for column in estimates.values()]).ravel().tolist(),
+        "ci_upper": np.column_stack([column.high for column in estimates.values()]).ravel().tolist(),
     }
 
     if answer.names == ["count"]:
         columns |= spread
         remarks = ["The standard errors and 95 % intervals describe the noise, and not sampling error."]
     else:
-        printed_names = dict(zip(columns, to_standard_columns(list(columns)), strict=True))
-        labels = [f"{row} {printed_names[name]}" for row in answer.rows for name in estimates]
+        labels = [f"{row} {name}" for row in answer.rows for name in estimates]
         values = np.column_stack([column.shown for column in estimates.values()]).ravel().tolist()
         tables[UNCERTAINTY] = Answer.of(labels, {"estimate": values, **spread})
         remarks = [f"The table '{UNCERTAINTY}' has standard errors and 95 % intervals for the noise, not for sampling."]

@@ -73,7 +73,7 @@ def tabulate_coefficients(values: Array, errors: Array, dof: float) -> dict[str,
         "coefficient": values,
         "standard_error": errors,
         "p_value": compute_t_p_values(statistics, dof),
-        "low": values - margin,
-        "high": values + margin,
+        "ci_lower": values - margin,
+        "ci_upper": values + margin,
     }
     return {name: column.tolist() for name, column in columns.items()}

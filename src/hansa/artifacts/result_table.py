@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import math
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,6 +12,7 @@ import msgspec
 from hansa.artifacts.strict_json import dumps
 from hansa.core.csv_output import format_csv
 from hansa.core.tensor import Array
+from hansa.migrations.answers import read_json_answer, upgrade_answer
 from hansa.presentation.answer_view import AnswerView, to_plain_data
 
 PATTERN = "result-*.csv"
@@ -127,16 +126,9 @@ def read_answer(status: Mapping[str, object]) -> AnswerView | None:
     try:
         exact = get_answer(status, "exact")
         if exact:
-            return msgspec.msgpack.decode(b64decode(exact), type=AnswerView)
-
-        # Releases before 0.4.0 stored only JSON, in which null stands for NaN.
-        fields = json.loads(get_answer(status, "json"))
-        fields["values"] = [[_null_to_nan(value) for value in column] for column in fields["values"]]
-        fields["notes"] = {name: _null_to_nan(value) for name, value in fields.get("notes", {}).items()}
-        return msgspec.convert(fields, AnswerView)
+            answer = msgspec.msgpack.decode(b64decode(exact), type=AnswerView)
+        else:
+            answer = msgspec.convert(read_json_answer(get_answer(status, "json")), AnswerView)
+        return upgrade_answer(answer)
     except ValueError, TypeError, LookupError, AttributeError, RecursionError:
         return None
-
-
-def _null_to_nan(value: object) -> object:
-    return math.nan if value is None else value

@@ -5,6 +5,7 @@
   starts again when the run is resumed.
 - A site's evaluation was sent as ``Scores`` if it had nothing but metrics. It is now always a ``SiteEvaluation``, for which
   the server's request needs no mark.
+- The answers that a study or a driver already has get today's column names.
 """
 
 from __future__ import annotations
@@ -19,8 +20,10 @@ from msgspec.structs import replace
 
 from hansa.core.message import Frame, Message, decode, encode, from_fields, open_fields, tag_in
 from hansa.errors import MalformedMessage
+from hansa.migrations.answers import upgrade_answer
 
 if TYPE_CHECKING:
+    from hansa.analytics.scheduling.schedule import PartRun
     from hansa.simulation.engine.checkpoint import Standing
 
 _Fields: TypeAlias = dict[str, Any]
@@ -141,7 +144,22 @@ def _convert_compound_checkpoint(frame: Frame) -> Message | None:
         return None
 
     is_of_0_8 = fields["run"].get("peers_protocol") == _PROTOCOL_OF_0_8
-    return from_fields({**fields, "run": _convert_part(fields["run"]), "layout": int(is_of_0_8)}, CompoundCheckpoint)
+    converted = {**fields, "run": _convert_part(fields["run"]), "layout": int(is_of_0_8)}
+    checkpoint = from_fields(converted, CompoundCheckpoint)
+    return replace(checkpoint, run=_convert_answers(checkpoint.run))
+
+
+def _convert_answers(part: PartRun) -> PartRun:
+    answer = None if part.answer is None else upgrade_answer(part.answer)
+    return replace(part, answer=answer, parts=[_convert_answers(child) for child in part.parts])
+
+
+def _convert_coordinator_state(frame: Frame) -> Message | None:
+    from hansa.driver.messages import CoordinatorState
+
+    state = decode(frame, CoordinatorState)
+    answers = {name: upgrade_answer(answer) for name, answer in state.answers.items()}
+    return replace(state, answers=answers) if answers else None
 
 
 def _convert_part(part: _Fields) -> _Fields:
@@ -160,5 +178,6 @@ _CONVERSIONS: Final[Mapping[str, Callable[[Frame], Message | None]]] = {
     "hansa.evaluate-task/2": _convert_evaluate_task,
     "hansa.inquiry/1": _convert_inquiry,
     "hansa.compound-checkpoint/1": _convert_compound_checkpoint,
+    "hansa.driver.coordinator-state/1": _convert_coordinator_state,
 }
 """By tag, the function that returns today's message, or None if the frame needs no change."""

@@ -105,7 +105,7 @@ def _render_cells(answer: AnswerView) -> Markup:
     rows = list(zip(answer.rows[:MAX_ROWS], *columns, strict=True))
 
     corner = "time" if answer.kind == "survival" else ""
-    html = table([corner, *map(_format_heading, answer.headings)], rows)
+    html = table([corner, *map(_format_heading, answer.names)], rows)
     if len(answer.rows) > MAX_ROWS:
         html += paragraph(f"The first {MAX_ROWS} of {len(answer.rows):,} rows; the CSV file has all.", "faint")
     return html

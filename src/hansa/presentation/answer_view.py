@@ -8,7 +8,6 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from hansa.core.renames.columns import to_standard_columns
 from hansa.presentation.accounting import Accounting
 from hansa.presentation.labels import Labels
 from hansa.presentation.rounded_numbers import MARK, Rounded, read_cell, stays_exact
@@ -52,11 +51,6 @@ class AnswerView(msgspec.Struct, frozen=True):
         lengths = {len(self.rows), *map(len, self.values), *map(len, self.texts.values())}
         if len(lengths) > 1 or len(self.names) != len(self.values):
             raise ValueError("the columns differ in length")
-
-    @property
-    def headings(self) -> list[str]:
-        """The columns' standard names, which output for people shows."""
-        return to_standard_columns(self.names)
 
     def get_column(self, name: str) -> list[float]:
         """Return a column, with NaN where it is suppressed; all NaN if there is no such column."""

@@ -62,7 +62,7 @@ def name_scale(answer: AnswerView) -> str:
 def list_effects(answer: AnswerView) -> list[Effect]:
     """Return each row's effect."""
     ratio = name_ratio(answer).replace(" ", "_")
-    linear = answer.get_matrix(["coefficient", "low", "high"])
+    linear = answer.get_matrix(["coefficient", "ci_lower", "ci_upper"])
     ratios = answer.get_matrix([ratio, f"{ratio}_low", f"{ratio}_high"])
 
     p_texts = map(format_p_value, answer.get_column("p_value"))

@@ -62,7 +62,7 @@ def _format_table(answer: AnswerView) -> list[str]:
 
     parts = [[padded_labels]]
     line_width = label_width
-    for heading, cells in zip(answer.headings, answer.list_cells(), strict=True):
+    for heading, cells in zip(answer.names, answer.list_cells(), strict=True):
         texts = [heading, *map(_format_cell, cells)]
         width = max(map(len, texts))
 

@@ -24,7 +24,7 @@ def shorten_table(answer: AnswerView) -> AnswerView | None:
     model_table = make_model_table(answer)
     if model_table is not None:
         return model_table
-    if {"coefficient", "low", "high"} <= set(answer.names):  # such as contrasts
+    if {"coefficient", "ci_lower", "ci_upper"} <= set(answer.names):  # such as contrasts
         labelled = zip(answer.rows, list_effects(answer), strict=True)
         return tabulate_effects(
             answer, [effect._replace(label=label.replace("[T.", "[")) for label, effect in labelled]
@@ -45,11 +45,17 @@ def _format_columns(answer: AnswerView) -> dict[str, list[str]]:
     # An estimate's limits follow it, or are named after it.
     intervals = {}
     for previous, name in zip(answer.names, answer.names[1:], strict=False):
-        stem = name.removesuffix("low")
-        estimate = stem[:-1] if stem[:-1] in answer.names else previous
-        is_estimate = stem == f"{estimate}_" or estimate.endswith(("survival", "incidence"))
-        if name.endswith("low") and f"{stem}high" in answer.names and is_estimate:
-            intervals[estimate] = [estimate, name, f"{stem}high"]
+        if name.endswith("ci_lower") and previous.endswith(("survival", "incidence")):
+            estimate = previous
+            upper = name.removesuffix("ci_lower") + "ci_upper"
+        elif name.endswith("_low"):
+            estimate = name.removesuffix("_low")
+            upper = f"{estimate}_high"
+        else:
+            continue
+
+        if estimate in answer.names and upper in answer.names:
+            intervals[estimate] = [estimate, name, upper]
 
     merged = {name for names in intervals.values() for name in names}
     is_too_wide = (
@@ -57,12 +63,12 @@ def _format_columns(answer: AnswerView) -> dict[str, list[str]]:
     )
 
     texts = {}
-    for name, heading, cells in zip(answer.names, answer.headings, answer.list_cells(), strict=True):
+    for name, cells in zip(answer.names, answer.list_cells(), strict=True):
         if name in intervals:
             rows = answer.get_matrix(intervals[name])
-            texts[f"{heading} (95% CI)"] = [format_interval(*row, format_number=_format_number) for row in rows]
+            texts[f"{name} (95% CI)"] = [format_interval(*row, format_number=_format_number) for row in rows]
         elif name not in merged and not is_too_wide:
-            texts[heading] = [format_statistic(name, cell) for cell in cells]
+            texts[name] = [format_statistic(name, cell) for cell in cells]
     return texts
 
 

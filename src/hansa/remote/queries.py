@@ -13,6 +13,7 @@ from hansa.analytics.query import Answer
 from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.message import decode
+from hansa.migrations.answers import upgrade_answer
 from hansa.plan import Plan
 from hansa.remote.federation import QUERIES, Queries
 from hansa.remote.run import DECODE_QUERY_ANSWER
@@ -22,9 +23,10 @@ if TYPE_CHECKING:
 
 
 def _decode_answer(saved: SavedRun, frame: str) -> Answer:
-    # The frame has only the fields that a member with 0.3.0 can decode. A hub of that release sends nothing else.
+    # Unlike the frame, this form keeps the order of the tables and notes.
     exact = result_table.get_answer(saved.status, "exact")
-    return msgspec.msgpack.decode(b64decode(exact), type=Answer) if exact else decode(b64decode(frame), Answer)
+    answer = msgspec.msgpack.decode(b64decode(exact), type=Answer) if exact else decode(b64decode(frame), Answer)
+    return upgrade_answer(answer)
 
 
 def _run_folds(

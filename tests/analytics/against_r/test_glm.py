@@ -51,7 +51,7 @@ def test_generalized_linear_model(family):
         by_person <- clustered(fit, rows$mrn)
         last <- function(test) unlist(test[2, c("Chisq", "Df", "Pr(>Chisq)")])
         list(
-          plain = c(describe(fit), list(low = as.list(limits[, 1]), high = as.list(limits[, 2]))),
+          plain = c(describe(fit), list(ci_lower = as.list(limits[, 1]), ci_upper = as.list(limits[, 2]))),
           notes = list(deviance = deviance(fit), log_likelihood = c(logLik(fit)), aic = AIC(fit) - 2 * is_linear),
           tests = list(contrast(fit), last(lmtest::lrtest(smaller, fit))),
           robust = describe(weighted, sandwich::vcovHC(weighted, type = "HC0")),

@@ -36,12 +36,12 @@ analyse <- function(name, estimate, test, times, horizon) {
   curves <- eval(estimate, rows)
   at <- summary(curves, times = times, rmean = horizon, extend = TRUE)
   if (is.null(at$pstate)) {
-    series <- list(at_risk = at$n.risk, survival = at$surv, low = at$lower, high = at$upper)
+    series <- list(at_risk = at$n.risk, survival = at$surv, ci_lower = at$lower, ci_upper = at$upper)
     summary <- list(restricted_mean = at$table[, "rmean"], median = at$table[, "median"])
     if (curves$logse) summary$restricted_mean_standard_error <- at$table[, "se(rmean)"]
     if (name != "plateau") summary[c("median_low", "median_high")] <- list(at$table[, "0.95LCL"], at$table[, "0.95UCL"])
   } else {
-    series <- list(incidence = at$pstate[, 2], standard_error = at$std.err[, 2], low = at$lower[, 2], high = at$upper[, 2])
+    series <- list(incidence = at$pstate[, 2], standard_error = at$std.err[, 2], ci_lower = at$lower[, 2], ci_upper = at$upper[, 2])
     summary <- list(mean_time_lost = at$table[3:4, "rmean"])
   }
   list(rows = rows, series = series, summary = summary, tests = eval(test, rows))

@@ -13,7 +13,7 @@ from hansa.analytics.inference.coefficients import Estimates
 from hansa.presentation.answer_view import make_view
 from hansa.presentation.effects import make_model_table
 
-MEANS = Answer.of(["weight", "age"], {"count": [100, 100], "mean": [79.7, 54.321], "deviation": [15.26, 9.87]})
+MEANS = Answer.of(["weight", "age"], {"count": [100, 100], "mean": [79.7, 54.321], "std": [15.26, 9.87]})
 
 
 def make_model():
@@ -44,7 +44,7 @@ def test_ratios_are_rounded_from_the_exact_coefficients():
 def test_a_mean_moves_by_at_most_half_its_standard_error(unit):
     means = unit * np.random.default_rng(0).normal(50, 30, 50)
     deviations = unit * np.geomspace(0.1, 100, 50)
-    answer = Answer.of(list(map(str, range(50))), {"count": [100] * 50, "mean": means, "deviation": deviations})
+    answer = Answer.of(list(map(str, range(50))), {"count": [100] * 50, "mean": means, "std": deviations})
 
     errors = np.abs(round_answer(answer, "of a test").columns["mean"] - means)
     assert ((errors > 0) & (errors <= deviations / 20)).all()
@@ -78,7 +78,7 @@ def test_precise_estimates_without_a_printed_error_keep_more_than_two_digits():
 def test_a_proportion_does_not_give_its_count():
     def round_flag(events):
         flags = np.arange(100) < events
-        columns = {"count": [100], "mean": [flags.mean()], "deviation": [flags.std(ddof=1)]}
+        columns = {"count": [100], "mean": [flags.mean()], "std": [flags.std(ddof=1)]}
         return round_answer(Answer.of(["ill"], columns), "of a test")
 
     assert round_flag(20) == round_flag(21)

@@ -28,7 +28,7 @@ def read_variances(answer):
     errors = [
         answer.columns["standard_error"][0],
         answer.tables["contrasts"].columns["standard_error"][0] / 2,
-        (answer.columns["high"][0] - mean) / stats.norm.isf(0.025),
+        (answer.columns["ci_upper"][0] - mean) / stats.norm.isf(0.025),
         mean / stats.norm.isf(answer.columns["p_value"][0] / 2),
     ]
     return np.append(np.square(errors), answer.tables["covariance"].values)
@@ -60,7 +60,7 @@ def test_a_level_without_one_patient_does_not_give_her_residual(is_checked, othe
 def test_the_exact_coefficients_tell_nothing_of_the_clusters():
     clustered = fit(Regression(formula="linear ~ dose", cluster="unit"), "ward + 0", is_checked=True)
     assert clustered.columns["coefficient"] == pytest.approx(np.polyfit(PATIENTS.dose, PATIENTS.linear, 1)[::-1])
-    assert all(clustered.get_texts("standard_error") + clustered.get_texts("low"))
+    assert all(clustered.get_texts("standard_error") + clustered.get_texts("ci_lower"))
 
 
 def test_wald_tests_are_rounded_too():

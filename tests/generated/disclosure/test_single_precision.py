@@ -24,7 +24,7 @@ def read_means(table):
 
 
 def round_to_second_digit_of_error(table):
-    errors = table.columns["deviation"] / np.sqrt(table.columns["count"])
+    errors = table.columns["std"] / np.sqrt(table.columns["count"])
     units = 10 ** (np.floor(np.log10(errors)) - 1)
     return np.rint(read_means(table) / units) * units
 

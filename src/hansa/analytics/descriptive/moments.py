@@ -282,11 +282,11 @@ class Statistics(Groupable, Weightable):
         with np.errstate(divide="ignore", invalid="ignore"):
             variance = squares / _count_degrees_of_freedom(moments["total"], moments["count"])
 
-        columns = {"count": moments["total"], "mean": moments["mean"], "deviation": np.sqrt(np.maximum(variance, 0))}
+        columns = {"count": moments["total"], "mean": moments["mean"], "std": np.sqrt(np.maximum(variance, 0))}
         is_nearly_constant = get_suppressed(total, "variation", (len(self.columns),))
         if is_nearly_constant.any():
             columns["mean"] = np.where(is_nearly_constant, np.nan, columns["mean"])
-            columns["deviation"] = np.where(is_nearly_constant, np.nan, columns["deviation"])
+            columns["std"] = np.where(is_nearly_constant, np.nan, columns["std"])
             remarks = [*remarks, _NEARLY_CONSTANT]
 
         if self.bins:

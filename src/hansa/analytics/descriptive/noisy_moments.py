@@ -28,7 +28,7 @@ def estimate_within_range(noise: Noise, total: Sums, middle: Array, half_width: 
     if noise.is_record_level:  # only then are the values clipped to the range
         means = means.clip(-1, 1)
     means = means.transform(lambda values: middle + half_width * values, slope=half_width)
-    return {"count": noise.estimate_counts(total["count"]), "mean": means, "deviation": deviations}
+    return {"count": noise.estimate_counts(total["count"]), "mean": means, "std": deviations}
 
 
 def estimate_in_two_passes(
@@ -49,7 +49,7 @@ def estimate_in_two_passes(
     # Without a range, only the column's own mean and spread say how large its values are.
     is_all_noise = deviations.is_dominated & (mean_estimates.low < 0) & (mean_estimates.high > 0)
     mean_estimates = mean_estimates.withhold(is_all_noise)
-    return {"count": first_noise.estimate_counts(counts), "mean": mean_estimates, "deviation": deviations}
+    return {"count": first_noise.estimate_counts(counts), "mean": mean_estimates, "std": deviations}
 
 
 def _take_root(variances: Estimates) -> Estimates:

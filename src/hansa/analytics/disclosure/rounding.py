@@ -67,7 +67,7 @@ def allows_fine_rounding(total: Sums) -> bool:
 def round_answer(answer: Answer, reason: str, *, lines: Collection[str] | None = None, is_fine: bool = False) -> Answer:
     """Return the answer with rounded and marked numbers, also in its notes, its further tables and its fit.
 
-    >>> means = Answer.of(["weight"], {"count": [100], "mean": [79.7], "deviation": [15.26]})
+    >>> means = Answer.of(["weight"], {"count": [100], "mean": [79.7], "std": [15.26]})
     >>> print(round_answer(means, "another analysis has nearly the same rows"))
             count  mean  std
     weight    100   ~80  ~15
@@ -164,9 +164,9 @@ def _choose_place(name: str, numbers: Numbers, holds_counts: bool = False, is_fi
     value = numbers[name]
     two_digits = _find_place(value, 2)
 
-    if name in ("count", "mean", "deviation") and {"count", "mean", "deviation"} <= numbers.keys():
-        mean_place, deviation_place = _choose_moment_places(numbers["count"], numbers["mean"], numbers["deviation"])
-        return {"count": None, "mean": mean_place, "deviation": deviation_place}[name]
+    if name in ("count", "mean", "std") and {"count", "mean", "std"} <= numbers.keys():
+        mean_place, deviation_place = _choose_moment_places(numbers["count"], numbers["mean"], numbers["std"])
+        return {"count": None, "mean": mean_place, "std": deviation_place}[name]
     if stays_exact(name, value):
         return None
 
@@ -210,7 +210,7 @@ def _choose_estimate_place(name: str, numbers: Numbers, is_fine: bool) -> int:
 
 def _find_standard_error(name: str, numbers: Numbers) -> float:
     """Return the standard error of an estimate, or of the estimate that a limit belongs to; NaN for any other number."""
-    if name in ("coefficient", "estimate", "low", "high") and "standard_error" in numbers:
+    if name in ("coefficient", "estimate", "ci_lower", "ci_upper") and "standard_error" in numbers:
         return numbers["standard_error"]
 
     estimate = re.sub(r"_(low|high)$", "", name)
@@ -219,9 +219,9 @@ def _find_standard_error(name: str, numbers: Numbers) -> float:
 
 def _find_curve_error(name: str, numbers: Numbers) -> float:
     """Return the standard error of a survival curve's point, from its interval; NaN for any other number."""
-    group = re.sub(r"(survival|incidence|low|high)$", "", name)
-    if {f"{group}at_risk", f"{group}low", f"{group}high"} <= numbers.keys():
-        return (numbers[f"{group}high"] - numbers[f"{group}low"]) / _INTERVAL_IN_ERRORS
+    group = re.sub(r"(survival|incidence|ci_lower|ci_upper)$", "", name)
+    if {f"{group}at_risk", f"{group}ci_lower", f"{group}ci_upper"} <= numbers.keys():
+        return (numbers[f"{group}ci_upper"] - numbers[f"{group}ci_lower"]) / _INTERVAL_IN_ERRORS
     return math.nan
 
 

@@ -97,7 +97,7 @@ def add_ratios(columns: dict[str, list[float]], ratio: str) -> dict[str, list[fl
     if not ratio:
         return columns
 
-    sources = {ratio: "coefficient", f"{ratio}_low": "low", f"{ratio}_high": "high"}
+    sources = {ratio: "coefficient", f"{ratio}_low": "ci_lower", f"{ratio}_high": "ci_upper"}
     with np.errstate(over="ignore"):
         return columns | {name: np.exp(columns[source]).tolist() for name, source in sources.items()}
 

@@ -164,11 +164,11 @@ def _tabulate(model: Answer, labels: Sequence[str], contrasts: Array) -> Answer:
     errors = np.sqrt(variances.clip(0))
 
     # The model's own intervals have the right quantile, whether it is of Student's t or of the normal distribution.
-    quantile = np.nansum(fitted["high"] - fitted["coefficient"]) / (np.nansum(fitted["standard_error"]) or 1.0)
+    quantile = np.nansum(fitted["ci_upper"] - fitted["coefficient"]) / (np.nansum(fitted["standard_error"]) or 1.0)
     linear = {
         "coefficient": values.tolist(),
-        "low": (values - quantile * errors).tolist(),
-        "high": (values + quantile * errors).tolist(),
+        "ci_lower": (values - quantile * errors).tolist(),
+        "ci_upper": (values + quantile * errors).tolist(),
     }
 
     ratio = next((name for name in model.names if name.endswith("_ratio")), "")

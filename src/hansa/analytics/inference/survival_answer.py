@@ -80,8 +80,8 @@ class CurveReport:
         series = {
             "at_risk": select(self.table.at_risk[AT_TIMES], lacks_at_risk),
             "incidence" if self.has_competing else "survival": select(self._curves.estimate, lacks_curve),
-            "low": select(self._curves.low, lacks_curve),
-            "high": select(self._curves.high, lacks_curve),
+            "ci_lower": select(self._curves.low, lacks_curve),
+            "ci_upper": select(self._curves.high, lacks_curve),
             "events": select(self.table.died.cumsum(axis=1)[AT_TIMES], lacks_counts),
             "censored": select(self.table.censored.cumsum(axis=1)[AT_TIMES], lacks_counts),
         }
@@ -107,7 +107,7 @@ class CurveReport:
         is_omitted = is_thinned | self._is_hidden[:, listed]
         has_row = ~is_omitted.all(axis=0)
 
-        names = ("incidence" if self.has_competing else "survival", "low", "high")
+        names = ("incidence" if self.has_competing else "survival", "ci_lower", "ci_upper")
         series = {}
         for name, values in zip(names, self._curves, strict=True):
             series[name] = np.where(is_omitted, np.nan, values[:, listed])[:, has_row]
@@ -168,7 +168,7 @@ class CurveReport:
         if not is_rounded.any():
             return {}
 
-        texts = {name: np.full(events.shape, "", object) for name in ("incidence", "low", "high")}
+        texts = {name: np.full(events.shape, "", object) for name in ("incidence", "ci_lower", "ci_upper")}
         for group, point in np.argwhere(is_rounded):
             estimate, low, high = (values[group, listed[point]] for values in self._curves)
             least_unit = min(step * estimate / events[group, point], 0.5)

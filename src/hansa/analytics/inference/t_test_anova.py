@@ -194,7 +194,7 @@ class GroupComparison(Weightable, FactorQuery):
                 f"Some means of {self.column} and the test are hidden, because they give a count below min_rows."
             )
 
-        columns = {"count": count.tolist(), "mean": mean.tolist(), "deviation": deviation.tolist()}
+        columns = {"count": count.tolist(), "mean": mean.tolist(), "std": deviation.tolist()}
         return Answer.of([f"{self.by} {format_level(level)}" for level in levels], columns, notes, remarks=remarks)
 
 

@@ -57,7 +57,7 @@ THREAT_MODEL: Final = ThreatModel(
 _FIXED: Final = "fixed"
 _REML: Final = "REML"
 _METHODS: Final = (_FIXED, "DerSimonian-Laird", _REML)
-_WALD_COLUMNS: Final = ("coefficient", "standard_error", "p_value", "low", "high")
+_WALD_COLUMNS: Final = ("coefficient", "standard_error", "p_value", "ci_lower", "ci_upper")
 _MIN_HIDDEN_LINES: Final = 2
 """A single hidden estimate would follow from the pooled one and those that are shown."""
 _ON_HIDDEN_LINES: Final = (SPARSE_LEVEL, NO_COVARIANCE, PERFECT_FIT)

@@ -22,7 +22,7 @@ def make_data_frame(answer: AnswerView) -> Any:
 
     # The columns are keyed by position at first, because two of them may have the same name.
     frame = pd.DataFrame(dict(enumerate(answer.list_cells())), index=pd.Index(answer.rows, dtype=str))
-    frame.columns = pd.Index(answer.headings, dtype=str)
+    frame.columns = pd.Index(answer.names, dtype=str)
 
     sheet = make_sheet(answer)
     frame.attrs = {"notes": dict(sheet.notes), "remarks": list(sheet.remarks)}

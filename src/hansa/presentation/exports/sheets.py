@@ -55,7 +55,7 @@ def make_sheet(answer: AnswerView, path: TablePath = ()) -> Sheet:
             notes.append((answer.labels.name_in_sentence(step), math.nan if count is None else count))
 
     rows = [list(row) for row in zip(answer.rows, *answer.list_cells(), strict=True)]
-    return Sheet(path=path, header=["", *answer.headings], rows=rows, notes=notes, remarks=answer.remarks)
+    return Sheet(path=path, header=["", *answer.names], rows=rows, notes=notes, remarks=answer.remarks)
 
 
 def list_sheets(answer: AnswerView) -> list[Sheet]:

@@ -75,11 +75,11 @@ def get_kind(answer: AnswerView, query: Mapping[str, Any]) -> str:
         return name
 
     columns = set(answer.names)
-    if {"coefficient", "low", "high"} <= columns:
+    if {"coefficient", "ci_lower", "ci_upper"} <= columns:
         return "regression"
     if any(column.endswith("at_risk") for column in columns):
         return "survival"
-    if {"mean", "deviation"} <= columns:
+    if {"mean", "std"} <= columns:
         return "statistics"
     if (
         len(answer.rows) > 1

@@ -40,7 +40,7 @@ def plot_statistics(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
         ]
 
     plots = []
-    for index, (mean, std) in enumerate(answer.get_matrix(["mean", "deviation"])):
+    for index, (mean, std) in enumerate(answer.get_matrix(["mean", "std"])):
         row = answer.rows[index]
         interval = (mean - std, mean, mean + std)
         plots.append(make_intervals(f"{row}: mean ± standard deviation", {row: interval}, _get_unit(answer, index)))
@@ -98,7 +98,7 @@ def plot_quality(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
 
 def plot_comparison(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart]:
     """Plot each group's mean with its standard error."""
-    groups = zip(answer.rows, answer.get_matrix(["count", "mean", "deviation"]), strict=True)
+    groups = zip(answer.rows, answer.get_matrix(["count", "mean", "std"]), strict=True)
     rows = {}
     for row, (n, mean, std) in groups:
         error = std / math.sqrt(n) if n > 0 else math.nan

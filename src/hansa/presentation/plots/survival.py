@@ -89,7 +89,7 @@ def _draw(
         style = get_line_style(index)
         curve, low, high = (
             _trace(*_read_points(answer, prefix + name), is_stepped, kind.start)
-            for name in (kind.column, "low", "high")
+            for name in (kind.column, "ci_lower", "ci_upper")
         )
         has_markers = not is_stepped and len(curve) <= _MAX_MARKERS
         axes.plot(*zip(*curve, strict=True), marker="o" if has_markers else "", markersize=6, **style)

@@ -1,1 +1,0 @@
-"""The names of the columns of an answer."""
