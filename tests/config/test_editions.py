@@ -10,7 +10,7 @@ from hansa.core.pipeline import stages
 from hansa.deployment.guard.policy import defaults as policy_defaults
 from hansa.errors import PlanError
 from hansa.plan import parse
-from hansa.plan.editions import table as editions
+from hansa.plan.defaults import table as editions
 from tests.releases.harness import ROOT
 
 NAMED_EDITION = r'defaults\s*=\s*"(\d+\.\d+)"'

@@ -25,9 +25,9 @@ from hansa.config.stated import is_stated
 from hansa.core import stated_settings
 from hansa.core.editions import LATEST_EDITION
 from hansa.plan import parse, to_toml
-from hansa.plan.editions.filling import names_component
-from hansa.plan.editions.setting_paths import find_settings, get_setting
-from hansa.plan.editions.table import EDITIONS
+from hansa.plan.defaults.filling import names_component
+from hansa.plan.defaults.setting_paths import find_settings, get_setting
+from hansa.plan.defaults.table import EDITIONS
 from hansa.plan.parsing import parse_file
 from hansa.privacy import PrivacyBudget
 from hansa.remote.plan_source import read_source

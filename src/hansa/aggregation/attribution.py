@@ -138,10 +138,9 @@ class Attribution(RecordsSettings):
     'shapley'
 
     Args:
-        method: ``"retraining"``, or a diagnostic from the table. ``"auto"``, which applies if you name none,
+        method: ``"retraining"``, or a diagnostic from the table. ``"auto"``
             retrains behind a secure sum or under a privacy budget, and in a simulation of up to 10 parties with test rows
-            if the plan allows it. Otherwise it is ``"gtg_shapley"``. A plan file that names none means ``"retraining"``
-            under ``defaults = "0.8"``, and otherwise ``"gtg_shapley"``.
+            if the plan allows it. Otherwise it is ``"gtg_shapley"``.
         metric: one of the learner's metrics. By default a diagnostic uses the loss, and retraining the first of
             ``roc_auc``, ``accuracy``, ``r2``, ``c_index`` and the loss that the run reports.
         seeds: for retraining, how often each coalition is trained. The standard error needs at least 2.
@@ -155,7 +154,7 @@ class Attribution(RecordsSettings):
         ConfigError: the method is unknown, or a metric is set for a method that evaluates no model.
     """
 
-    method: Method = "auto"
+    method: Method = "retraining"
     metric: str = ""
     seeds: int = field(default=_DEFAULT_SEEDS, kw_only=True)
     min_coalition: int | None = field(default=None, kw_only=True)

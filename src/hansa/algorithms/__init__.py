@@ -127,7 +127,7 @@ from hansa.core.protocol import (
 )
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor, all_finite
-from hansa.core.terms import Terms
+from hansa.core.terms import Quorum, Terms
 from hansa.core.update import Bounded, Encoded, Mean, Noised, Update
 from hansa.horizontal.engine.algorithm import (
     Algorithm,
@@ -156,6 +156,7 @@ __all__ = [
     "Pass",
     "Slots",
     "Extra",
+    "Quorum",
     "Requirements",
     "Feature",
     "PARTIAL_TRAINING",

@@ -52,8 +52,8 @@ def read(folder: Path) -> Manifest | None:
         return None
 
     try:
-        stored = formats.MANIFEST.unmark(read_json_object(path), path)
-        manifest = msgspec.convert(upgrade_manifest(stored), Manifest)
+        stored = formats.MANIFEST.unmark(upgrade_manifest(read_json_object(path)), path)
+        manifest = msgspec.convert(stored, Manifest)
     except (msgspec.ValidationError, UnicodeEncodeError) as error:
         raise ConfigError(f"{path} is damaged: {error}; restore the file, or repeat the run") from None
 

@@ -1,6 +1,6 @@
 """The name of the newest edition of the defaults, which plans and policies share.
 
-The editions' values are in :mod:`hansa.plan.editions` and :mod:`hansa.deployment.guard.policy.defaults`.
+The editions' values are in :mod:`hansa.plan.defaults` and :mod:`hansa.deployment.guard.policy.defaults`.
 """
 
 from __future__ import annotations

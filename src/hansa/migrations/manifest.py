@@ -13,11 +13,14 @@ _PARTITIONERS: Final = {"Dirichlet": "partitioners.dirichlet", "QuantitySkew": "
 
 
 def upgrade_manifest(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return a manifest with today's keys.
+    """Return a manifest with today's keys, and with the former defaults that its plan omits.
 
     >>> upgrade_manifest({"simulation": {"node": {"min_rows": 5, "at_node": True}}})
     {'simulation': {'node': {'min_rows': 5, 'check_inference': True}}}
     """
+    if stored.get("format") not in (None, "hansa.run-manifest/1"):
+        return stored
+
     upgraded = dict(stored)
     if isinstance(stored.get("plan"), Mapping):
         upgraded["plan"] = upgrade_tables(stored["plan"])

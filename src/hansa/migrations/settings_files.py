@@ -1,5 +1,7 @@
 """Gives the tables of a plan, of ``hub.toml`` and of ``node.toml`` today's keys and names, from ``former_keys.toml``.
 
+The same walk gives a stored plan the defaults that it omitted, from ``former_defaults.toml``.
+
 The conversion walks down the tables, and recognizes each by its key and, if it is a component's, by its ``name``. It imports no
 component, so it also serves a machine that lacks a component's extra. Free-form tables, such as a model's options, and the settings of
 other packages' components are never changed.
@@ -49,25 +51,36 @@ class _Renames(NamedTuple):
     names: Mapping[str, Mapping[str, str]]
     keys: Mapping[str, Mapping[str, str]]
     values: Mapping[str, Mapping[str, Mapping[str, str]]]
+    removed: Mapping[str, Mapping[str, Any]]
 
 
 @cache
 def _load_renames() -> _Renames:
     content = tomllib.loads(Path(__file__).with_name("former_keys.toml").read_text(encoding="utf-8"))
     keys = {table: entry["renamed"] for entry in content["keys"] for table in entry["tables"]}
-    return _Renames(content["names"], keys, content["values"])
+    return _Renames(content["names"], keys, content["values"], content["removed"])
 
 
-def upgrade_plan(tables: Mapping[str, Any]) -> dict[str, Any]:
+@cache
+def _load_former_defaults() -> dict[str, Mapping[str, Any]]:
+    content = tomllib.loads(Path(__file__).with_name("former_defaults.toml").read_text(encoding="utf-8"))
+    return {table: entry["values"] for entry in content["defaults"] for table in entry["tables"]}
+
+
+def upgrade_plan(tables: Mapping[str, Any], *, is_stored: bool = False) -> dict[str, Any]:
     """Return a plan's tables with today's keys and names.
 
     >>> upgrade_plan({"protocol": {"name": "align", "method": "multiplication", "least": 10}})
     {'protocol': {'name': 'psi', 'method': 'ecdh', 'min_intersection': 10}}
 
+    Args:
+        tables: the parsed plan.
+        is_stored: whether a release up to 0.8.0 stored it, so that an omitted setting had its default of that time.
+
     Raises:
         ConfigError: the protocol is ``dpsgd``, and may have been meant as DP-SGD.
     """
-    return _upgrade_table("plan", _rename_decentralized_sgd(tables))
+    return _upgrade_table("plan", _rename_decentralized_sgd(tables), is_stored)
 
 
 def upgrade_machine_settings(tables: Mapping[str, Any]) -> dict[str, Any]:
@@ -119,24 +132,25 @@ def _rename_decentralized_sgd(tables: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**tables, "protocol": {**settings, "name": "d_psgd"}}
 
 
-def _upgrade(key: str, value: Any) -> Any:
+def _upgrade(key: str, value: Any, is_stored: bool = False) -> Any:
     """Upgrade the value of the setting ``key``."""
     renames = _load_renames()
     group = _GROUPS.get(key)
-    if group is None and key not in _CONTAINERS and key not in renames.keys and key not in renames.values:
+    known_tables = (_CONTAINERS, renames.keys, renames.values, renames.removed, _load_former_defaults())
+    if group is None and not any(key in tables for tables in known_tables):
         return value
 
     if isinstance(value, list):
-        return [_upgrade(key, item) for item in value]
+        return [_upgrade(key, item, is_stored) for item in value]
     if isinstance(value, str) and group is not None:
         return upgrade_name(group, value)
     if not isinstance(value, Mapping):
         return value
 
     if group is not None:
-        return _upgrade_component(group, value)
+        return _upgrade_component(group, value, is_stored)
 
-    table = _upgrade_table(key, value)
+    table = _upgrade_table(key, value, is_stored)
     if key == "align" and table.get("name") == "align":  # a vertical protocol's table for the PSI protocol
         table["name"] = "psi"
     if key == "data":
@@ -146,7 +160,7 @@ def _upgrade(key: str, value: Any) -> Any:
     return table
 
 
-def _upgrade_component(group: str, table: Mapping[str, Any]) -> Mapping[str, Any]:
+def _upgrade_component(group: str, table: Mapping[str, Any], is_stored: bool) -> Mapping[str, Any]:
     from hansa.config.registry import is_built_in, normalize_name  # the registry's own imports read TOML
 
     if not isinstance(table.get("name"), str):
@@ -155,21 +169,29 @@ def _upgrade_component(group: str, table: Mapping[str, Any]) -> Mapping[str, Any
     name = upgrade_name(group, table["name"])
     if not is_built_in(group, name):
         return table
-    return _upgrade_table(f"{group}.{normalize_name(name)}", {**table, "name": name})
+    return _upgrade_table(f"{group}.{normalize_name(name)}", {**table, "name": name}, is_stored)
 
 
-def _upgrade_table(kind: str, table: Mapping[str, Any]) -> dict[str, Any]:
+def _upgrade_table(kind: str, table: Mapping[str, Any], is_stored: bool = False) -> dict[str, Any]:
     """Return a table with today's keys and values, at any depth. ``kind`` is as in ``former_keys.toml``."""
     renamed_values = _load_renames().values.get(kind, {})
+    removed = _load_renames().removed.get(kind, {})
+
+    settings = upgrade_keys(kind, table)
+    if is_stored:
+        settings |= {key: value for key, value in _load_former_defaults().get(kind, {}).items() if key not in settings}
 
     upgraded = {}
-    for key, value in upgrade_keys(kind, table).items():
+    for key, value in settings.items():
+        if key in removed and (is_stored or removed[key] in ("any", value)):
+            continue
+
         inner_key = _COLLECTIONS.get(kind, key)
         if kind.startswith("queries.") and key == "model":  # elsewhere, a model's table is free-form
             inner_key = "query"
         if kind == "learners.exported" and key == "original":
             inner_key = "learner"
-        upgraded[key] = _upgrade(inner_key, _translate(value, renamed_values.get(key, {})))
+        upgraded[key] = _upgrade(inner_key, _translate(value, renamed_values.get(key, {})), is_stored)
     return upgraded
 
 

@@ -47,7 +47,7 @@ def upgrade_tables(tables: Mapping[str, Any]) -> dict[str, Any]:
         tables = {key: value for key, value in tables.items() if key != "aggregation"}
         tables["protocol"] = {**protocol, "name": "d_psgd"}
 
-    upgraded = upgrade_plan(tables)
+    upgraded = upgrade_plan(tables, is_stored=True)
     if isinstance(upgraded.get("codebook"), Mapping):
         upgraded["codebook"] = to_file_keys(upgraded["codebook"])
     return upgraded

@@ -30,7 +30,7 @@ A plan is data, not code. A TOML file and the equivalent Python value have the s
 from hansa.config.toml import inline as inline
 from hansa.config.toml import to_toml as to_toml
 from hansa.plan.data_spec import DataSpec as DataSpec
-from hansa.plan.defaults import NoLearner as NoLearner
+from hansa.plan.defaults.implied_parts import NoLearner as NoLearner
 from hansa.plan.parsing import ATTACK as ATTACK
 from hansa.plan.parsing import BESIDE as BESIDE
 from hansa.plan.plan import Budget as Budget

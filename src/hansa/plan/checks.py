@@ -14,7 +14,7 @@ from hansa.core.initial_model import GRAPHS, OTHER_MODEL, SCHEME, UNTRAINED, fil
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
 from hansa.core.study import Study
-from hansa.plan.defaults import NoLearner, make_plain_mean
+from hansa.plan.defaults.implied_parts import NoLearner, make_plain_mean
 
 _INPUT_PATTERN: Final = re.compile(rf"run:(?!{SCHEME})[^\s/]+|{SCHEME}[0-9a-f]{{64}}")
 _LEARNERS: Final = {

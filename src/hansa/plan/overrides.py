@@ -20,9 +20,9 @@ from hansa.config.toml import put, split_index, to_toml
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.pipeline import stages
 from hansa.errors import ConfigError
-from hansa.plan.editions.draft import PlanDraft
-from hansa.plan.editions.filling import apply_edition
-from hansa.plan.editions.table import PARTS
+from hansa.plan.defaults.draft import PlanDraft
+from hansa.plan.defaults.filling import fill_defaults
+from hansa.plan.defaults.table import PARTS
 from hansa.plan.parsing import ATTACK, parse_file
 from hansa.plan.pretrained import expand_pretrained
 
@@ -146,7 +146,7 @@ def _find_default_table(
     if not is_dataclass(default):
         return {}
 
-    # An edition also fills single settings of a table such as `evaluation`. Spelling those out would make them stated ones.
+    # The defaults also fill single settings of a table such as `evaluation`. Spelling those out would make them stated ones.
     _get_table(complete, place[:-1])[place[-1]] = {}
     if _read_component(complete, place, folder) == default:
         return {}
@@ -177,7 +177,7 @@ def _read_component(tables: Mapping[str, Any], place: Place, folder: Path | None
         index_from_end = index - len(tables[part])
         value = stages(value)[index_from_end]
     elif part == "learner" and (bundled_table := get_learner_facts(value).bundled_table) is not None:
-        # A bundle's learner is not built here, and no edition changes it.
+        # A bundle's learner is not built here, and so has only its class's defaults.
         learner_settings = settings(registry.find("learners", bundled_table["name"]))
         class_defaults = {setting.name: setting.default for setting in learner_settings}
         value = SimpleNamespace(**{**class_defaults, **bundled_table})
@@ -188,15 +188,15 @@ def _read_component(tables: Mapping[str, Any], place: Place, folder: Path | None
 
 
 def _read_draft(tables: Mapping[str, Any], folder: Path | None) -> PlanDraft | None:
-    """Return a plan's parts with the values of its edition; None if it has a fault, which the caller's own parsing reports."""
+    """Return a plan's parts with their defaults; None if it has a fault, which the caller's own parsing reports."""
     plan_tables = {key: value for key, value in tables.items() if key != ATTACK}
     try:
         with warnings.catch_warnings(action="ignore"):
             fields = parse_file(to_toml(plan_tables), {}, "plan", folder).fields
             expanded = expand_pretrained(fields)
             draft = PlanDraft.from_fields(fields | expanded)
-            if fields.get("defaults"):
-                draft = apply_edition(fields["defaults"], draft, fields)
+            if not fields.get("is_resolved"):
+                draft = fill_defaults(draft, fields)
     except ConfigError:
         return None
 

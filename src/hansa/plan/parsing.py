@@ -37,7 +37,7 @@ from hansa.core.study.labels import separate_labels
 from hansa.errors import ConfigError, PlanError, nearest
 from hansa.plan.bundled_code import names_user_code, wrap_learner
 from hansa.plan.data_spec import DataSpec
-from hansa.plan.defaults import add_implied_clip
+from hansa.plan.defaults.implied_parts import add_implied_clip
 from hansa.plan.resolved import NON_DEFAULT
 
 BESIDE: Final = frozenset({"simulation", "deployment", "search", "grid"})
@@ -65,7 +65,7 @@ _PLAN_KEYS: Final = frozenset(
         "privacy",
         "code",
     }
-    | {"published_constructions_only", "defaults", "preparation", "purpose", "checkpoints", "labels", *STUDY_KEYS}
+    | {"published_constructions_only", "preparation", "purpose", "checkpoints", "labels", *STUDY_KEYS}
 )
 
 
@@ -170,7 +170,7 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
 def _parse_scalars(document: Mapping[str, Any], note: schema.Note) -> dict[str, Any]:
     """Return the plan's general settings that are single values, such as its name and seed."""
     values: dict[str, Any] = {}
-    scalar_types = {"name": str, "purpose": str, "seed": int, "published_constructions_only": bool, "defaults": str}
+    scalar_types = {"name": str, "purpose": str, "seed": int, "published_constructions_only": bool}
     for key, value in document.items():
         if key in scalar_types:
             values[key] = schema.read(scalar_types[key], value, key, note)
@@ -271,7 +271,7 @@ def _parse_aggregation(document: Mapping[str, Any], protocol: object, note: sche
     stated_names = [table["name"] for table in tables]
     stages = add_implied_clip(protocol, stages)
     lacks_clip = stated_names == ["secure_sum"] and len(stages) == 1
-    if lacks_clip and ("defaults" in document or "preparation" in document):
+    if lacks_clip:
         return stages[0]  # the plan chooses the clip norm, which depends on its other parts
 
     n_implied_clips = len(stages) - len(stated_names)

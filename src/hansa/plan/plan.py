@@ -43,10 +43,10 @@ from hansa.plan import checks
 from hansa.plan.bundled_code import bind_learner, get_written_learner, names_user_code, resolve_code
 from hansa.plan.checkpoints import bind_digests, check_checkpoints
 from hansa.plan.data_spec import DataSpec
-from hansa.plan.defaults import NoLearner, add_implied_clip, make_plain_mean
-from hansa.plan.editions.draft import PlanDraft
-from hansa.plan.editions.filling import apply_edition
-from hansa.plan.editions.table import PARTS
+from hansa.plan.defaults.draft import PlanDraft
+from hansa.plan.defaults.filling import fill_defaults
+from hansa.plan.defaults.implied_parts import NoLearner, add_implied_clip, make_plain_mean
+from hansa.plan.defaults.table import PARTS
 from hansa.plan.embeddings import adapt_data_to_embeddings, attach_checkpoints, check_embeddings
 from hansa.plan.parsing import parse_file
 from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
@@ -126,25 +126,17 @@ class Plan(RecordsSettings):
         embeddings: the frozen backbone that turns each column of image paths or texts into features, such as
             ``{"path": "hf:facebook/dinov2-small"}``. Such a plan reads a folder of classes as the table source ``images:``.
         embed_whole: whether those backbones read the whole image, and the mean over a long text's windows. Otherwise most
-            crop an image to its centre, and all cut a long text. None means true with ``defaults = "0.8"``, and otherwise false.
+            crop an image to its centre, and all cut a long text. None means true.
         preparation: how each site turns its table's rows into examples, in a simulation and at a node alike. It takes
             the modelling options of a table source, such as ``{"drop": ["notes"], "missing": "drop"}``.
         checkpoints: the digest of each pretrained model that the run needs, by its name on the Hugging Face Hub or its
             folder. An empty digest is filled in when the plan is simulated or submitted.
-        defaults: the edition of the defaults, such as ``"0.8"``; empty for those before 0.5.0. The plan takes the edition's
-            value for each setting that its components were not given, and this field is then empty.
+        defaults: accepted, and without effect.
         require_same_classes: whether sites that seem to code the outcome differently stop the run, or only cause a warning.
-            No node acts on it, so the digest omits it, and a file has it in its ``[deployment]`` table.
+            It is true by default in a horizontal training. No node acts on it, so the digest omits it, and a file has it in its ``[deployment]`` table.
         is_resolved: whether the plan has got the defaults that depend on its parts, and so gets no others. The plan sets this.
         adapted_parts: each part that a plan may adapt, such as an aggregation that gains noise, as it was passed
             and as it is now. The plan fills this in itself; see :meth:`get_original`.
-        rehearses_sandbox: whether a simulation confines the bundle as a new node does, where bubblewrap works. The edition
-            sets it, and it is not part of the agreed configuration.
-        lean_scripts: whether a simulation suspends idle scripts.
-            Both can change a seeded run. The edition sets it, and it is not part of the agreed configuration.
-        marks_initial_model: whether the file of a freshly built initial model records that origin. The record changes the
-            file's digest, on which earlier approvals depend. The edition sets it, and it is not part of the agreed
-            configuration.
         learned_codebook: the entries that the run's private setup has learned; None before then. The runtime sets them.
             They are added to ``codebook``, but not to the plan's text or digest.
 
@@ -180,14 +172,11 @@ class Plan(RecordsSettings):
     embed_whole: bool | None = field(default=None, kw_only=True, compare=False)  # `study` compares its meaning
     preparation: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     checkpoints: Mapping[str, str] = field(default_factory=dict, kw_only=True)
-    defaults: str = field(default="", kw_only=True)
+    defaults: str = field(default="", kw_only=True, compare=False, repr=False)
     purpose: str = field(default="", kw_only=True)
     require_same_classes: bool = field(default=False, kw_only=True, compare=False, repr=False)
     is_resolved: bool = field(default=False, kw_only=True, compare=False, repr=False)
     adapted_parts: Mapping[str, tuple[Any, Any]] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
-    rehearses_sandbox: bool = field(default=False, kw_only=True, compare=False, repr=False)
-    lean_scripts: bool = field(default=False, kw_only=True, compare=False, repr=False)
-    marks_initial_model: bool = field(default=False, kw_only=True, compare=False, repr=False)
     learned_codebook: Mapping[str, Any] | None = field(default=None, kw_only=True, compare=False, repr=False)
     study: Study = field(default=Study(), init=False, repr=False)
 
@@ -199,10 +188,10 @@ class Plan(RecordsSettings):
         self._set(**expand_pretrained(vars(self)))
         self._set(**adapt_data_to_embeddings(vars(self)))
         originals = {name: self.get_original(name) for name in PARTS}
-        if self.defaults and not self.is_resolved and not self._check_types():
+        if not self.is_resolved and not self._check_types():
             given = PlanDraft.from_fields(vars(self) | originals)
-            filled = apply_edition(self.defaults, given, get_stated_names(self) or ())
-            self._set(**vars(filled), defaults="", adapted_parts={})
+            filled = fill_defaults(given, get_stated_names(self) or ())
+            self._set(**vars(filled), is_resolved=True, adapted_parts={})
             originals = {name: getattr(self, name) for name in PARTS}
 
         # Each of these checks relies on the ones before it.

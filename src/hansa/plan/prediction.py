@@ -7,6 +7,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from hansa.config.source_strings import Source
+from hansa.config.toml import PLAN_FORMAT
 from hansa.plan.preparation import AUTO, list_names
 from hansa.plan.role_options import list_source_options
 
@@ -35,7 +36,8 @@ def derive_prediction_plan(training: Mapping[str, Any], name: str, run: str, *, 
         protocol |= {key: training_protocol[key] for key in ("deadline", "label_epsilon") if key in training_protocol}
 
     suffix = "service" if serve else "prediction"
-    plan: dict[str, Any] = {"name": f"{name[:100]}-{suffix}", "protocol": protocol, "inputs": {"model": f"run:{run}"}}
+    plan: dict[str, Any] = {"format": PLAN_FORMAT, "name": f"{name[:100]}-{suffix}", "protocol": protocol}
+    plan["inputs"] = {"model": f"run:{run}"}
     if training.get("codebook"):
         plan["codebook"] = training["codebook"]
     if training.get("preparation"):  # such a plan leaves out the rows without an ID

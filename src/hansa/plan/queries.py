@@ -26,6 +26,7 @@ def list_driver_queries(plan: Plan) -> list[Plan]:
             variables=plan.variables,
             target=plan.target,
             optional_columns=plan.optional_columns,
+            is_resolved=True,
         )
         for analysis, aggregation in analyses
     ]

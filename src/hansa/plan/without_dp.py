@@ -16,7 +16,6 @@ from hansa.config import schema
 from hansa.config.toml import to_toml
 from hansa.core.protocol import get_protocol_facts
 from hansa.errors import ConfigError
-from hansa.plan.editions.table import EDITIONS
 from hansa.plan.parsing import STARTER
 from hansa.plan.plan import Plan, parse
 from hansa.plan.preparation import BENDS, NON_NEGATIVE
@@ -117,8 +116,7 @@ def read_without_dp(plan: Plan, document: Mapping[str, Any], folder: Path) -> Pl
 
     That needs a budget, and one global model of a built-in learner that is trained from scratch.
     """
-    edition = EDITIONS.get(document.get("defaults", ""))
-    if edition is None or not edition.compares_without_dp or plan.privacy is None or "inputs" in document:
+    if plan.privacy is None or "inputs" in document:
         return None
 
     can_evaluate = get_protocol_facts(plan.protocol).can_evaluate_privately

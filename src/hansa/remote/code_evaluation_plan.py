@@ -54,4 +54,5 @@ def make_code_evaluation_plan(run: SavedRun, sites: Sequence[str], *, best: bool
         preparation=training.preparation,
         inputs={"model": content_of(model)},
         files={"model": model},
+        is_resolved=True,
     )

@@ -207,6 +207,7 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
         data=training.data if training is not None and may_read_table(training.data) else None,
         codebook={} if training is None else training.codebook,
         preparation=preparation,
+        is_resolved=True,
         **definitions,
     )
 

@@ -30,9 +30,7 @@ from hansa.errors import ConfigError, MissingExtra, PlanError
 from hansa.plan import Plan
 from hansa.plan.checkpoints import add_implied, check_checkpoints
 from hansa.plan.deadlines import find_deadline
-from hansa.plan.editions.table import EDITIONS, FIRST_EDITION
 from hansa.plan.fleet_services import WRITE_EXPORT
-from hansa.plan.parsing import STARTER
 from hansa.plan.plan import pin_checkpoints
 from hansa.simulation.initial_model import save_bundle_model, save_initial_model
 from hansa.simulation.settings import Simulation, build_settings
@@ -44,8 +42,8 @@ Roles: TypeAlias = Mapping[str, str | Sequence[str] | Mapping[str, Any]]
 
 _FLEET_PROTOCOLS: Final = ("fleet", "fleet_statistics")
 _DRIVER_PROTOCOLS: Final = ("driver", "flower")
-_EDITION_TABLES: Final = ("protocol", "learner", "aggregation", "privacy", "preparation", "embed_whole")
-"""The tables and settings of a plan in which an edition sets values."""
+_TABLES_WITH_DEFAULTS: Final = ("format", "protocol", "learner", "aggregation", "privacy", "preparation", "embed_whole")
+"""The keys of a plan that change when it gets its defaults."""
 
 
 @final
@@ -222,16 +220,11 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
         plan = pin_checkpoints(plan, folder)
         checkpoints = dict(plan.checkpoints)
 
-    portable_table = _replace_later_edition(table, plan)
-    portable_table = {**portable_table, "checkpoints": checkpoints}
-    portable_table.pop(STARTER, None)  # only a simulation reads the mark
-    if not checkpoints and (plan is not None or "checkpoints" not in table):
-        del portable_table["checkpoints"]  # an earlier hub does not know this table
-    if plan is not None and not plan.embed_whole:
-        portable_table.pop("embed_whole", None)  # an earlier hub rejects the setting, whatever its value
-    if portable_table != table:
-        table = portable_table
-        text = plans.to_toml(table)
+    if plan is not None and "format" not in table:
+        table = _fill_defaults(table, plan)
+    if checkpoints:
+        table = {**table, "checkpoints": checkpoints}
+    text = plans.to_toml(table)
 
     # The text holds only the digest of a ``Plan``'s code bundle.
     if isinstance(given, Plan) and plan is not None and plan.code and plan.code == given.code:
@@ -261,45 +254,31 @@ def _pin_unparsed(table: Mapping[str, Any], folder: Path, label: str) -> dict[st
     if errors := check_checkpoints(checkpoints):
         raise PlanError(errors, label)
 
-    edition = EDITIONS.get(str(table.get("defaults")))
-    if edition is not None and edition.pins_checkpoints and table.get("checkpoints") != {}:
+    if "format" not in table and table.get("checkpoints") != {}:
         checkpoints = add_implied(table)
 
     backbones = dict(split_digest(str(backbone)) for backbone in table.get("embeddings", {}).values())
     return {name: digest or pin(name, folder=folder) for name, digest in (backbones | checkpoints).items()}
 
 
-def _replace_later_edition(table: dict[str, Any], plan: Plan | None) -> dict[str, Any]:
-    """Return tables with the same meaning that name no edition after the first.
+def _fill_defaults(table: dict[str, Any], plan: Plan) -> dict[str, Any]:
+    """Return a plan's tables with the defaults that it has got on this machine.
 
-    The hub reads the submitted text, and rejects an edition that is newer than itself, even if it knows all the settings.
-
-    Args:
-        table: the plan's tables.
-        plan: what they mean; None if this machine cannot parse them, and so cannot apply the edition either.
+    The roster later turns its shares into numbers, from which the hub would derive other defaults than a simulation does.
     """
-    edition = EDITIONS.get(str(table.get("defaults")))
-    if edition is not None and edition.require_same_classes:
-        # An earlier hub or node ignores this table, and so still runs the plan.
-        if plan is None or plan.require_same_classes:
-            table = {**table, "deployment": {"require_same_classes": True, **table.get("deployment", {})}}
-
-    if edition is None or plan is None or table["defaults"] == FIRST_EDITION:
-        return table
-
     resolved = _to_tables(plan)
-    portable = {key: value for key, value in table.items() if key != "defaults"}
-    portable |= {key: resolved[key] for key in _EDITION_TABLES if key in resolved}
+    filled = table | {key: resolved[key] for key in _TABLES_WITH_DEFAULTS if key in resolved}
     if plan.embeddings and "embeddings" not in table:  # the learner `pretrained` has become its head and these
-        portable |= {key: resolved[key] for key in ("embeddings", "target", "features", "data") if key in resolved}
+        filled |= {key: resolved[key] for key in ("embeddings", "target", "features", "data") if key in resolved}
+    if plan.require_same_classes:
+        filled["deployment"] = {**table.get("deployment", {}), "require_same_classes": True}
 
-    # A resolved table omits a value that equals its class's default, so an earlier hub need not know that setting. A
-    # stated deadline or quorum must remain, however, because the hub adapts an unstated one.
+    # The hub adapts a deadline or quorum that is not stated, so a stated one must remain even if it is the default.
     stated = table["protocol"]
     if isinstance(stated, Mapping):
         adaptable = {key: value for key, value in stated.items() if key == "quorum" or find_deadline({key: value})}
-        portable["protocol"] = {**adaptable, **resolved["protocol"]}
-    return portable
+        filled["protocol"] = {**adaptable, **resolved["protocol"]}
+    return filled
 
 
 def _find_missing_extra(label: str, table: Mapping[str, Any]) -> MissingExtra | None:

@@ -24,7 +24,7 @@ from hansa.simulation.sites import request_initial_model, set_launcher
 def save_initial_model(plan: Plan, plan_file: Path | str, file: Path, *, settings: Simulation | None = None) -> Params:
     """Write the plan's untrained model to ``file``, and return it. ``settings`` has the program of a script."""
     params = _build_initial_model(plan, plan_file, settings or Simulation())
-    lineage = "" if "model" in plan.inputs else _record_fresh_origin(plan)
+    lineage = "" if "model" in plan.inputs else dump_untrained_lineage()
     model_file.write(file, params, plan.learner, lineage=lineage, with_digest=False)
     return params
 
@@ -44,7 +44,7 @@ def save_bundle_model(plan: Plan, settings: Simulation, file: Path) -> None:
     set_launcher(plan, settings, data)
     params = learner.init(Key.root(plan.seed).child("server/init"), example)
 
-    lineage = _record_fresh_origin(plan)
+    lineage = dump_untrained_lineage()
     if "model" in plan.files:
         path = plan.files["model"]
         params = apply_inputs("server", {"model": model_file.load_initial_model(path)}, learner, params)
@@ -54,11 +54,6 @@ def save_bundle_model(plan: Plan, settings: Simulation, file: Path) -> None:
         params = _launch_for_initial_model(plan, settings, data)
 
     model_file.write(file, params, lineage=lineage, with_digest=False)
-
-
-def _record_fresh_origin(plan: Plan) -> str:
-    """Return the lineage of a model that the plan's code has just built; empty under an edition that records none."""
-    return dump_untrained_lineage() if plan.marks_initial_model else ""
 
 
 def _launch_for_initial_model(plan: Plan, settings: Simulation, data: FederatedData | None) -> Params:

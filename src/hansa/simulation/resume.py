@@ -9,12 +9,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Final, NamedTuple, final
+from typing import Any, Final, NamedTuple, final
 
 from msgspec import structs
 
 from hansa.artifacts import manifest_file
 from hansa.artifacts.manifest import Manifest
+from hansa.artifacts.manifest_file import to_plain
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun, read_run
 from hansa.config import schema
@@ -26,7 +27,8 @@ from hansa.data import FederatedData
 from hansa.errors import ConfigError, ResumeError
 from hansa.migrations import interrupted_runs
 from hansa.monitoring.run_folder import RunFolder
-from hansa.plan import Plan
+from hansa.plan import Plan, plain
+from hansa.plan.defaults.table import PARTS
 from hansa.privacy.lineage import Ancestor
 from hansa.simulation.engine import checkpoint
 from hansa.simulation.engine.scheduler import Scheduler
@@ -104,12 +106,13 @@ class Resumption:
         """
         recorded = self._recorded
         current = self._carry_over(recorded, self.determinants.record(self.folder.path))
-        changed_paths = find_mismatches(recorded, current)
+        before, after = self._spell_out_plans(recorded, current)
+        changed_paths = find_mismatches(before, after)
         mismatches = [path for path in changed_paths if path not in (*STOPPING, *_DEVICES)]
         data_paths = [path for path in mismatches if path.partition(".")[0] == "data"]
         if data_paths and self._needs_same_rows():
             raise ResumeError(
-                f"the run in {self.folder.path} has {recorded.explain(current, mismatches)}, and its saved state is valid"
+                f"the run in {self.folder.path} has {before.explain(after, mismatches)}, and its saved state is valid"
                 " only for the earlier rows; resume with its original data and settings, or simulate the plan again"
                 " as a new run"
             )
@@ -117,7 +120,7 @@ class Resumption:
         despite = self.determinants.settings.resume_despite
         rejected = [path for path in mismatches if path.partition(".")[0] not in despite]
         if rejected:
-            difference = recorded.explain(current, rejected)
+            difference = before.explain(after, rejected)
 
             # The user changed only the rounds, and would not recognize the noise settings that the budget derives from them.
             if self.plan.privacy is not None and "protocol.rounds" in changed_paths and _is_noise(rejected):
@@ -125,10 +128,26 @@ class Resumption:
             raise ResumeError(self._describe_rejection(difference, rejected))
 
         changed = dict(recorded.changed)
-        recorded_values = recorded.values()
+        recorded_values = before.values()
         for path in mismatches:
             changed[path] = [*changed.get(path, ()), recorded_values.get(path)]
         return structs.replace(current, changed=changed)
+
+    def _spell_out_plans(self, recorded: Manifest, current: Manifest) -> tuple[Manifest, Manifest]:
+        """Return both manifests with every setting that the folder's own plan states.
+
+        A manifest omits the settings that have their default, and would so hide a default that has changed since the run began.
+        """
+        stored = to_plain(tables_of(self._saved.plan))
+        full = to_plain(plain(self.plan, defaults=True))
+
+        before = dict(recorded.plan)
+        after = dict(current.plan)
+        for part in PARTS:
+            if part in stored and part in full:
+                before[part] = stored[part]
+                after[part] = _select_settings(full[part], stored[part], after.get(part))
+        return structs.replace(recorded, plan=before), structs.replace(current, plan=after)
 
     def _needs_same_rows(self) -> bool:
         """Return whether the checkpoint is wrong for other rows. It holds the programs' journals as well as their states."""
@@ -246,6 +265,25 @@ def describe_incomparable(recorded: Manifest, current: Manifest) -> str:
 
     paths = ", ".join(recorded.list_incomparable(current))
     return f"{cause}, so it cannot be fully verified that these are unchanged: {paths}"
+
+
+def _select_settings(full: Any, stored: Any, brief: Any) -> Any:
+    """Return a component without the settings that are newer than the ``stored`` one, unless ``brief`` shows them as changed."""
+    if isinstance(full, list) and isinstance(stored, list) and len(full) == len(stored) == len(brief or full):
+        return list(map(_select_settings, full, stored, brief or [None] * len(full), strict=True))
+
+    is_same_kind = isinstance(full, dict) and isinstance(stored, dict) and full.get("name") == stored.get("name")
+    if not is_same_kind:
+        return full
+
+    changed = brief or {}
+    selected = {}
+    for key, value in full.items():
+        if key in stored:
+            selected[key] = _select_settings(value, stored[key], changed.get(key))
+        elif key in changed:
+            selected[key] = changed[key]
+    return selected
 
 
 def _is_noise(paths: Sequence[str]) -> bool:

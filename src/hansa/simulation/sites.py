@@ -147,16 +147,11 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
 
 def _rehearses_sandbox(plan: Plan, settings: Simulation) -> bool:
     """Return whether the parties' code gets a new node's sandbox. As on a node, a launcher of one's own replaces it."""
-    return plan.rehearses_sandbox and plan.bundles_learner and not settings.programs and not find_sandbox_problem()
+    return plan.bundles_learner and not settings.programs and not find_sandbox_problem()
 
 
 def _count_clients_per_round(plan: Plan) -> int | None:
     """Return how many clients a round invites to train or holds out to evaluate; None if the plan sets no such limit."""
-    # A suspended script loses what it does not save, so earlier editions keep theirs alive. They had no shares of one data set.
-    has_shares = plan.data is not None and bool(plan.data.partition)
-    if not (plan.lean_scripts or has_shares):
-        return None
-
     facts = get_protocol_facts(plan.protocol)
     terms = plan.protocol.terms()
     if terms.named is not None:

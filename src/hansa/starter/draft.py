@@ -19,7 +19,6 @@ from hansa.config.registry import PRETRAINED
 from hansa.config.source_strings import Source
 from hansa.config.toml import inline, to_toml
 from hansa.core.backbone import DEFAULT_IMAGE_BACKBONE
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.plurals import format_count
 from hansa.core.study.study import MAX_TARGETS
 from hansa.core.table.spelling import fold
@@ -189,7 +188,7 @@ class Draft:
             name = "findings"
             purpose = f"Train a model that predicts {format_count(len(self.findings.names), 'finding')}."
 
-        head = to_toml({"defaults": LATEST_EDITION, "name": name, "purpose": purpose})
+        head = to_toml({"name": name, "purpose": purpose})
         if self.private and self.is_linear and not self.model:
             head += STARTER_MARK
         head += (

@@ -15,7 +15,6 @@ from hansa.config.bundles.folder import IGNORE_FILE, collect_bundle
 from hansa.config.file_patterns import match_paths
 from hansa.config.source_strings import Source
 from hansa.config.toml import inline
-from hansa.core.editions import LATEST_EDITION
 from hansa.errors import ConfigError
 from hansa.starter.data_table import name_sites, relate_path
 from hansa.starter.names import name_after
@@ -23,7 +22,6 @@ from hansa.starter.script_outline import ScriptOutline, outline_script
 
 _PLAN: Final = """\
 # Try this plan on your machine: hansa simulate {plan_name}
-defaults = "{edition}"
 name = "{name}"
 purpose = {purpose}
 seed = 7
@@ -143,7 +141,6 @@ def draft_for_files(
     code_folder = Path(os.path.relpath(script.parent.resolve(), plan.parent.resolve())).as_posix()
     text = _PLAN.format(
         plan_name=plan.name,
-        edition=LATEST_EDITION,
         name=name,
         purpose=inline(f"Train the model of {script.name} at several sites."),
         code=f"code = {inline(code_folder)}",

@@ -11,7 +11,7 @@ from hansa.config import registry
 from hansa.config.spellings import renames_of
 from hansa.core.editions import LATEST_EDITION
 from hansa.errors import ConfigError
-from hansa.plan.editions.table import EDITIONS
+from hansa.plan.defaults.table import EDITIONS
 from tests.generated.effects.cases import PAIRED_LEARNERS, build_scenario, find_entry, list_cases, matches, prepare
 from tests.generated.effects.changes import CHANGES, INVALID, STATED_UNDER_EDITION
 from tests.generated.effects.exceptions import EXCEPTIONS

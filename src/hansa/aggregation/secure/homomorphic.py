@@ -98,7 +98,7 @@ class EncryptedSum(CommitteeSum[S]):
 
     key_holders: int | None = None
     security: Level = "128-bit"
-    scheme: Scheme | None = field(default=None, kw_only=True)
+    scheme: Scheme = field(default="paillier", kw_only=True)
 
     called: ClassVar[str] = "encrypted_sum"
     effect: ClassVar[str] = (
@@ -113,7 +113,7 @@ class EncryptedSum(CommitteeSum[S]):
             raise ConfigError(
                 f"encrypted_sum: security must be one of {', '.join(MAX_MODULUS_BITS)}, not {self.security!r}"
             )
-        if self.scheme not in (None, *get_args(Scheme)):
+        if self.scheme not in get_args(Scheme):
             raise ConfigError(f"encrypted_sum: scheme must be 'paillier' or 'rlwe', not {self.scheme!r}")
         if self.scheme == "paillier":
             require("encrypted_sum with Paillier encryption", [from_site("gmpy2")])
@@ -201,7 +201,7 @@ def encrypted_sum(
     security: Level = "128-bit",
     weights: Literal["uniform", "examples"] = "uniform",
     max_weight: float | None = None,
-    scheme: Scheme | None = None,
+    scheme: Scheme = "paillier",
 ) -> Aggregation[S, Mean[S]]:
     """Average the clients' updates under additively homomorphic encryption, with threshold decryption.
 

@@ -167,7 +167,7 @@ class Survival(RecordsSettings, Weightable, FactorQuery):
     robust: bool = False
     competing: EventValue = None
     cluster: str | None = None
-    median_method: Literal["first", "midpoint"] = "first"
+    median_method: Literal["first", "midpoint"] = "midpoint"
 
     reveals: ClassVar[Reveals] = "counts"
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "at risk", "level rows"})

@@ -70,7 +70,7 @@ class FleetProtocol(Protocol):
         differential_privacy: whether a plan without ``[privacy]`` and without a noise stage gets the budget ε = 8, δ = 1e-8.
             Devices join a run without DP only if their app allows it.
         verify_norms: whether each report carries a proof (PINE) that its norm is in bounds, without which one faulty device
-            can outweigh its cohort. It is on with ``defaults = "0.8"``.
+            can outweigh its cohort.
         allowance: the privacy budget. It is set from the plan's budget and never appears here in a plan file.
     """
 
@@ -80,7 +80,7 @@ class FleetProtocol(Protocol):
     deadline: float = 600.0
     quorum: float = 0.8
     differential_privacy: bool = True
-    verify_norms: bool = False
+    verify_norms: bool = True
     allowance: Allowance | None = field(default=None, repr=False, metadata={ASIDE: True})
 
     def __post_init__(self) -> None:

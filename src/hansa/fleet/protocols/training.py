@@ -160,11 +160,11 @@ class Fleet(FleetProtocol):
     server_optimizer: ServerSGD | ServerAdam | ServerYogi | ServerAdagrad = field(default_factory=ServerSGD)
     train: bool = True
     metrics_share: float = 0.1
-    max_loss: float | Literal["auto"] = 10.0
+    max_loss: float | Literal["auto"] = "auto"
     missed_quorum: Literal["skip", "stop"] = "skip"
     evaluate_every: int = 1
-    release: Literal["on_completion", "if_not_worse", "every_round", "manual"] = "on_completion"
-    prefix: bool = False
+    release: Literal["on_completion", "if_not_worse", "every_round", "manual"] = "if_not_worse"
+    prefix: bool = True
 
     def __post_init__(self) -> None:
         FleetProtocol.__post_init__(self)

@@ -85,7 +85,7 @@ class PersonalizationBaselines(RecordsSettings):
     finetune_epochs: int = 1
     finetune_lr_scale: float = 0.2
     local_epochs: int = 30
-    early_stopping: bool = field(default=False, kw_only=True)
+    early_stopping: bool = field(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -132,7 +132,8 @@ class Synchronous(ValuesClients):
         over_selection: invite this multiple of ``cohort`` and aggregate the first ``cohort`` that answer; at least 1.
         deadline: the round timeout in seconds, after which the server proceeds with the contributions that have
             arrived. All inner timeouts derive from it.
-        quorum: the minimum fraction of the cohort that must contribute, in (0, 1]; or a ``PartyShare`` of it.
+        quorum: the minimum fraction of the cohort that must contribute, in (0, 1]; or a ``PartyShare`` of it. FedAvg and
+            its closest relatives take two thirds, because a node refuses a round whose result could come from one site.
         missed_quorum: ``"stop"`` ends the run; ``"skip"`` keeps the model and continues with the next round. If the
             privacy accounting relies on secret cohorts, ``"skip"`` still steps with the available contributions and
             noise.

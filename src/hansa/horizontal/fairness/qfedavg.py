@@ -22,6 +22,7 @@ from hansa.algorithms import (
     OptimizerConstraint,
     OptimizerInfo,
     Params,
+    Quorum,
     Requirements,
     Slots,
     Synchronous,
@@ -79,6 +80,7 @@ class QFedAvg(Synchronous):
             uses DP-SGD.
     """
 
+    quorum: Quorum = 0.66
     q: float = 1.0
     client_learning_rate: float | None = None
 

@@ -15,6 +15,7 @@ from hansa.algorithms import (
     Learner,
     Mean,
     Params,
+    Quorum,
     Slots,
     Synchronous,
     ThreatModel,
@@ -45,6 +46,7 @@ class FedAvg(Synchronous):
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
     """
 
+    quorum: Quorum = 0.66
     server_learning_rate: float = 1.0
     refit: bool = field(default=False, repr=False)
 

@@ -24,6 +24,7 @@ from hansa.algorithms import (
     Mean,
     OptimizerConstraint,
     Params,
+    Quorum,
     Requirements,
     Slots,
     Synchronous,
@@ -72,6 +73,7 @@ class FedNova(Synchronous):
         PlanError: the optimizer is not SGD (with or without momentum), or its schedule counts epochs.
     """
 
+    quorum: Quorum = 0.66
     mu: float = 0.0
     server_learning_rate: float = 1.0
 

@@ -13,14 +13,17 @@ from abc import abstractmethod
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, final
 
-from hansa.algorithms import Algorithm, Array, Learner, Mean, Params, Slots, Synchronous, ThreatModel
+from hansa.algorithms import Algorithm, Array, Learner, Mean, Params, Quorum, Slots, Synchronous, ThreatModel
 from hansa.learners import ServerAdagrad, ServerAdam, ServerOptimizer, ServerSGD, ServerYogi
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
 
+@dataclass(frozen=True, kw_only=True)
 class _FedOpt(Synchronous):
     """FedAvg's local training, with a server optimizer that a subclass builds from its settings."""
+
+    quorum: Quorum = 0.66
 
     def __post_init__(self) -> None:
         super().__post_init__()

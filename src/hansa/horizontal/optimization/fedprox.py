@@ -14,6 +14,7 @@ from hansa.algorithms import (
     Feature,
     Learner,
     LocalWork,
+    Quorum,
     Requirements,
     Synchronous,
     ThreatModel,
@@ -49,6 +50,7 @@ class FedProx(Synchronous):
         PlanError: the learner's learning rate is too high for ``mu``.
     """
 
+    quorum: Quorum = 0.66
     mu: float = field(default=0.01, metadata={"once required": True})
 
     def __post_init__(self) -> None:

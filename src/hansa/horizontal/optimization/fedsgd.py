@@ -22,6 +22,7 @@ from hansa.algorithms import (
     OptimizerConstraint,
     Params,
     ProtocolFacts,
+    Quorum,
     Requirements,
     Slots,
     Synchronous,
@@ -59,6 +60,7 @@ class FedSGD(Synchronous):
         PlanError: the optimizer is not SGD, so its step is not proportional to the gradient.
     """
 
+    quorum: Quorum = 0.66
     rounds: int = field(default=300, metadata={"once required": True})
 
     def requirements(self) -> Requirements:

@@ -25,6 +25,7 @@ from hansa.algorithms import (
     Mean,
     OptimizerConstraint,
     Params,
+    Quorum,
     Requirements,
     Slots,
     Synchronous,
@@ -86,6 +87,7 @@ class Scaffold(Synchronous):
         PlanError: a managed learner's optimizer is not SGD without momentum, or its learning rate varies within a round.
     """
 
+    quorum: Quorum = 0.66
     server_learning_rate: float = 1.0
     weights: Literal["uniform", "examples"] = "uniform"
 

@@ -151,21 +151,23 @@ class GradientBoosting(RecordsSettings):
             :mod:`hansa.learners.training.stopping`.
     """
 
-    rounds: int = 100
+    # No number of trees suits every table, so training stops on validation rows. Their loss is noisy, which calls for patience.
+    rounds: int = 200
     learning_rate: float = 0.1
-    max_depth: int = 6
+    # In SecureBoost the guest decrypts a sum for every leaf and bin, and each tells it something about a host's rows.
+    max_depth: int = 4
     max_leaves: int | None = None
-    max_bins: int = 64
+    max_bins: int = 32
     categorical: tuple[int, ...] = ()
     loss: LossName = "log_loss"
     min_samples_leaf: int = 20
     min_split_gain: float = 0.0
     l2: float = 1.0
-    validation_fraction: float = 0.0
-    patience: int = 10
+    validation_fraction: float = 0.2
+    patience: int = 20
     top_rate: float = 1.0
     other_rate: float = 0.0
-    prefer_larger: bool = field(default=False, kw_only=True, repr=False)
+    prefer_larger: bool = field(default=True, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -26,7 +26,7 @@ from hansa.errors import ConfigError, HansaError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.learners.metrics import own_metrics
 from hansa.plan import Plan
-from hansa.plan.defaults import make_plain_mean
+from hansa.plan.defaults.implied_parts import make_plain_mean
 from hansa.simulation.adversaries.coalitions import Coalition, get_attack_name
 from hansa.simulation.adversaries.injection import InjectedAttacks
 from hansa.simulation.attack_hooks import RunControl

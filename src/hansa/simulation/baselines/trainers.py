@@ -404,7 +404,7 @@ class ProtocolBaselines:
     def _train(self, train: Examples, rounds: int) -> Params:
         assert isinstance(self.plan.protocol, TrainsAlone)
         protocol: Any = self.plan.protocol.alone()
-        plan = Plan(replace(protocol, rounds=rounds), self.plan.learner, seed=self.plan.seed)
+        plan = Plan(replace(protocol, rounds=rounds), self.plan.learner, seed=self.plan.seed, is_resolved=True)
         run = self.simulate_alone(plan, _OneParty(self.data, train, make_empty_like(train)))
         if run.status == "interrupted":  # the simulator has caught the interrupt, which is meant for all baselines
             raise KeyboardInterrupt

@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from hansa.config.toml import inline, to_toml
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.plurals import format_count
 from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST
 from hansa.core.table.spelling import fold
@@ -188,7 +187,7 @@ class VerticalDraft:
     def to_toml(self) -> str:
         """Return the plan's text."""
         purpose = f"Train a model that predicts {self.target.name[:200]}."
-        head = to_toml({"defaults": LATEST_EDITION, "name": name_after(self.target.name), "purpose": purpose})
+        head = to_toml({"name": name_after(self.target.name), "purpose": purpose})
 
         guest, *hosts = self.nodes
         sources = "[data.roles]              # the files are for hansa simulate; the nodes apply the options too\n"

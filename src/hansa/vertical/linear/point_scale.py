@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass
 from typing import Final, NamedTuple, final, get_args
 
 import numpy as np
@@ -83,9 +83,9 @@ class PointSettings(RecordsSettings):
     reasons: int = 4
     bad_class: str | int | None = None
     _: KW_ONLY
-    whole_points: bool = field(default=False, repr=False)
-    reasons_from: ReasonOrigin = field(default="best", repr=False)
-    trend: Trend = field(default="none", repr=False)
+    whole_points: bool = True
+    reasons_from: ReasonOrigin = "average"
+    trend: Trend = "auto"
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -11,7 +11,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, final
 
 import numpy as np
@@ -149,8 +149,8 @@ class Scorecard(Protocol):
     reasons: int = 4
     bad_class: str | int | None = None
     deadline: float = 600.0
-    whole_points: bool = field(default=False, repr=False)
-    reasons_from: ReasonOrigin = field(default="best", repr=False)
+    whole_points: bool = True
+    reasons_from: ReasonOrigin = "average"
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -305,7 +305,7 @@ class SplitLearning(ValuesHosts):
 
     epochs: int = 20
     batch_size: int = 64
-    bottom: Learner = field(default_factory=lambda: MLP(hidden=(16,), loss="mse"))
+    bottom: Learner = field(default_factory=lambda: MLP(hidden=(64,), loss="mse"))
     top: Learner = field(default_factory=lambda: MLP(hidden=(16,)))
     embedding_dim: int = 8
     optimizer: Optimizer = field(default_factory=lambda: Adam(0.01))
@@ -322,7 +322,7 @@ class SplitLearning(ValuesHosts):
     evaluate_every: int = 0
     align: PSI = field(default_factory=PSI)
     deadline: float = 600.0
-    validation_fraction: float = field(default=0.0, repr=False)
+    validation_fraction: float = 0.2
     patience: int = field(default=20, repr=False)
     ridge: float = field(default=0.0, repr=False)
     compress_outliers: bool = field(default=False, repr=False)

@@ -1,4 +1,4 @@
-"""Gives a plan its edition's values for the settings that it leaves open. A stated value always wins."""
+"""Gives a plan the defaults for the settings that it leaves open. A stated value always wins."""
 
 from __future__ import annotations
 
@@ -8,71 +8,57 @@ from typing import Any
 
 from hansa.config import registry, schema
 from hansa.config.stated import is_stated
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import compose
-from hansa.errors import PlanError
 from hansa.plan.checkpoints import add_implied
-from hansa.plan.editions import conditions
-from hansa.plan.editions.draft import PlanDraft
-from hansa.plan.editions.setting_paths import find_settings, states_setting, with_setting
-from hansa.plan.editions.table import EDITIONS, Default, Edition
+from hansa.plan.defaults import conditions
+from hansa.plan.defaults.draft import PlanDraft
+from hansa.plan.defaults.setting_paths import has_setting, states_setting, with_setting
+from hansa.plan.defaults.table import DEFAULTS, Default
 from hansa.plan.preparation import may_read_table, prepares_examples
 
 
-def apply_edition(name: str, given: PlanDraft, stated_fields: Collection[str]) -> PlanDraft:
-    """Return a plan with the values of an edition.
+def fill_defaults(given: PlanDraft, stated_fields: Collection[str]) -> PlanDraft:
+    """Return a plan with the defaults that depend on its parts.
 
     Args:
-        name: the edition.
         given: the plan as its user wrote it. Its components know which of their settings were stated.
         stated_fields: the names of the plan's own fields that were stated.
-
-    Raises:
-        PlanError: the edition is unknown.
     """
-    if name not in EDITIONS:
-        known = " or ".join(f'"{edition}"' for edition in EDITIONS)
-        raise PlanError([f'defaults must be {known}, not {name!r}; write "{LATEST_EDITION}" in a new plan'])
-
-    edition = EDITIONS[name]
-    plan = _fill_own_fields(edition, given, stated_fields)
-    for row in edition.rows:
+    plan = _fill_own_fields(given, stated_fields)
+    for row in DEFAULTS.rows:
         if _concerns(row, plan):
             filled_part = _fill_part(row, getattr(plan, row.part), getattr(given, row.part))
             plan = replace(plan, **{row.part: filled_part})
 
-    return _fill_budget(edition, plan)
+    return _fill_budget(plan)
 
 
-def _fill_own_fields(edition: Edition, plan: PlanDraft, stated_fields: Collection[str]) -> PlanDraft:
-    """Return the plan with the edition's values for its fields other than the components."""
+def _fill_own_fields(plan: PlanDraft, stated_fields: Collection[str]) -> PlanDraft:
+    """Return the plan with the defaults for its fields other than the components."""
     is_horizontal = prepares_examples(plan.protocol)
 
-    preparation = dict(edition.preparation)
+    preparation = dict(DEFAULTS.preparation)
     if is_horizontal and may_read_table(plan.data):
-        preparation |= edition.horizontal_preparation
+        preparation |= DEFAULTS.horizontal_preparation
     changes: dict[str, Any] = {"preparation": {**preparation, **plan.preparation}}
 
-    if edition.require_same_classes and is_horizontal and "require_same_classes" not in stated_fields:
+    if is_horizontal and "require_same_classes" not in stated_fields:
         changes["require_same_classes"] = True
-    for flag in ("rehearses_sandbox", "lean_scripts", "marks_initial_model"):
-        if getattr(edition, flag) and flag not in stated_fields:
-            changes[flag] = True
-    if edition.embed_whole and plan.embeddings and plan.embed_whole is None:
+    if plan.embeddings and plan.embed_whole is None:
         changes["embed_whole"] = True
 
     # An empty table leaves the models to each site. A fleet's model is exported, so no other machine loads its base.
     declines_pinning = "checkpoints" in stated_fields and not plan.checkpoints
-    if edition.pins_checkpoints and not declines_pinning and not plan.facts.fleet.population:
+    if not declines_pinning and not plan.facts.fleet.population:
         changes["checkpoints"] = add_implied(vars(plan))
 
     return replace(plan, **changes)
 
 
-def _fill_budget(edition: Edition, plan: PlanDraft) -> PlanDraft:
-    """Return the plan with the edition's budget, if it is a fleet's plan that asks for DP but has neither a budget nor noise."""
-    table = edition.budgets.get(plan.protocol_name)
+def _fill_budget(plan: PlanDraft) -> PlanDraft:
+    """Return the plan with a default budget, if it is a fleet's plan that asks for DP but has neither a budget nor noise."""
+    table = DEFAULTS.budgets.get(plan.protocol_name)
     has_dp = conditions.has_budget(plan) or conditions.has_noise_stage(plan)
     is_private_fleet = conditions.protects_devices(plan)
     if table is None or has_dp or not is_private_fleet:
@@ -112,7 +98,7 @@ def _fill_component(row: Default, component: Any, given: Any) -> Any:
 
     copied_values = {setting: getattr(component, other) for setting, other in row.same_as.items()}
     for path, value in {**row.values, **copied_values}.items():
-        for keys in list(find_settings(component, path)):
-            if not states_setting(given, keys):
-                component = with_setting(component, keys, value)
+        keys = tuple(path.split("."))
+        if has_setting(component, keys) and not states_setting(given, keys):
+            component = with_setting(component, keys, value)
     return component

@@ -1,4 +1,4 @@
-"""The parts of a plan that an edition reads and fills in."""
+"""The parts of a plan that the defaults depend on and fill in."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hansa.config import schema
 from hansa.core.learner import Learner
 from hansa.core.protocol import Aggregation, Protocol, ProtocolFacts, get_protocol_facts
 from hansa.plan.data_spec import DataSpec
-from hansa.plan.defaults import NoLearner
+from hansa.plan.defaults.implied_parts import NoLearner
 
 
 @final
@@ -41,9 +41,6 @@ class PlanDraft:
     checkpoints: Mapping[str, str] = field(default_factory=dict)
     embed_whole: bool | None = None
     require_same_classes: bool = False
-    rehearses_sandbox: bool = False
-    lean_scripts: bool = False
-    marks_initial_model: bool = False
 
     @staticmethod
     def from_fields(fields: Mapping[str, Any]) -> PlanDraft:

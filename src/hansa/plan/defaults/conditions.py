@@ -1,7 +1,7 @@
-"""The conditions that the rows of an edition name under ``when``.
+"""The conditions that the rows of ``table.toml`` name under ``when``.
 
 Each is a question about the plan as the earlier rows have left it. It is asked only if the plan has a component that the row
-names, and if the row's earlier conditions hold. A released edition depends on the answers, so they must never change.
+names, and if the row's earlier conditions hold.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from hansa.core.learner import SupportsOutputScale, uses_dp_sgd
 from hansa.core.pipeline import Codec, stages
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.terms import PartyShare
-from hansa.plan.editions.draft import PlanDraft
+from hansa.plan.defaults.draft import PlanDraft
 from hansa.plan.preparation import BENDS, may_read_table, read_source_options
 from hansa.plan.private_setup import explain_no_setup, lacks_entries
 from hansa.plan.role_options import list_source_options
