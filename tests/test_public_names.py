@@ -161,7 +161,7 @@ def resolve(path: str) -> object:
     [
         ("FedAvg", "hansa.FedAvg", "hansa.horizontal"),
         ("Torch", "hansa.learners.Torch", "hansa.learners.torch"),
-        ("ClientStage", "hansa.algorithms.ClientStage", "hansa.algorithms"),
+        ("ClientStage", "hansa.algorithms.ClientStage", "Stages and robust rules"),
         ("read_run", "hansa.read_run", "hansa"),
     ],
 )

@@ -25,6 +25,7 @@ from markdown.extensions.toc import slugify
 import hansa as hs
 from docs.tools.docstrings import convert_inline_markup
 from docs.tools.maturity import describe_maturity
+from docs.tools.reference import find_definition, list_entries
 from hansa.cli.plan_summary import Explanation, explanation
 from hansa.config import registry, schema
 from hansa.config.stability import find_evidence
@@ -55,25 +56,25 @@ def train_and_evaluate(fed: hs.driver.Driver) -> hs.Params:
 
 
 SETTINGS: Final[Mapping[str, Any]] = {
-    "rounds": 2,
-    "cohort": PARTIES,
-    "concurrency": PARTIES,
-    "buffer": 2,
     "mu": 0.1,
     "server_learning_rate": 0.1,
     "edges": {"north": ("client-0", "client-1"), "south": ("client-2", "client-3")},
     "codec": hs.quantize(8),
-    "pace": 1.0,
+    "gamma": 1.0,
     "population": "phones",
     "query": hs.analytics.Statistics(("x",)),
 }
 """The values of required settings in the diagrams' runs."""
 SMALL: Final[Mapping[str, Any]] = {
+    "rounds": 2,
+    "cohort": PARTIES,
+    "concurrency": PARTIES,
+    "buffer_size": 2,
     "epochs": 2,
-    "level": "toy",
-    "shown": True,
-    "turns": ("weight", "bias"),
-    "generated": 5,
+    "security_level": "toy",
+    "reveal_histograms": True,
+    "alternating_tensors": ("weight", "bias"),
+    "synthetic_examples": 5,
     "scale": 1.0,
     "means": {"x": (-1.0, 1.0)},
     "trees": hs.learners.GradientBoosting(rounds=2, max_depth=2, min_samples_leaf=5),
@@ -148,12 +149,18 @@ def show(name: str) -> Shown:
         return _show_flower()
 
     kind = registry.find("protocols", name)
-    required = [field.name for field in fields(kind) if field.init and not _has_default(field)]
+    required = [
+        field.name for field in fields(kind) if field.init and not _has_default(field) and field.name not in SMALL
+    ]
     unknown = [setting for setting in required if setting not in SETTINGS]
     if unknown:
         raise ValueError(f"docs/tools/protocols.py: add a value for {name}'s required setting {unknown[0]} to SETTINGS")
     rows = np.linspace(-1.0, 1.0, 40)
     small = {field.name: SMALL[field.name] for field in fields(kind) if field.name in SMALL}
+    if name == "hierarchical":  # its edges already say who takes part
+        del small["cohort"]
+    if name == "mpc_regression":  # with a dealer it has no keys
+        del small["security_level"]
     if name == "transfer_learning":  # it accepts epochs only for the sake of earlier plans
         del small["epochs"]
     protocol = kind(**{setting: SETTINGS[setting] for setting in required}, **small)
@@ -508,10 +515,9 @@ def _default(field: Field[Any]) -> str:
 
 def _address(kind: type[Any]) -> str:
     """Return the protocol's identifier in the API reference."""
-    package = kind.__module__.split(".")[1]
-    if package == "fleet":  # it is private, and the horizontal package exports its protocols
-        package = "horizontal"
-    return f"hansa.{package}.{kind.__name__}"
+    entries = [entry for entry in list_entries() if entry.name == kind.__name__]
+    (anchor,) = [entry.anchor for entry in entries if find_definition(entry.module, entry.name) == kind.__module__]
+    return anchor
 
 
 def _markdown(text: str) -> str:

@@ -2,7 +2,8 @@
 
 Several modules may export the same object, as ``hansa`` and ``hansa.horizontal`` do with ``FedAvg``. The reference describes it
 once: under the shortest path, ``hansa.FedAvg``, and on the page of the most specific module. What ``hansa.algorithms`` exports has
-both its path and its description there, so that an extension needs no other import.
+its path there, so that an extension needs no other import. That is too much for one page, so each comment in its ``__all__`` begins
+a further one.
 
 The exports are read from the source, because importing them would load every ML library.
 """
@@ -10,6 +11,7 @@ The exports are read from the source, because importing them would load every ML
 from __future__ import annotations
 
 import ast
+import re
 from collections import defaultdict
 from functools import cache
 from pathlib import Path
@@ -42,7 +44,7 @@ class Entry(NamedTuple):
     Args:
         name: its name.
         module: the module from which users should import it.
-        page: the module on whose page it is described.
+        page: the title of the page that describes it, which is usually the name of a module.
         exporters: all documented modules that export it.
     """
 
@@ -112,6 +114,28 @@ def find_definition(module: str, name: str) -> str:
 
 
 @cache
+def _read_extension_pages() -> dict[str, str]:
+    """Return the title of the page for each export of ``hansa.algorithms``."""
+    source = (SRC / "algorithms" / "__init__.py").read_text(encoding="utf-8")
+    listing = source.partition("__all__ = [")[2]
+
+    titles = {}
+    title = FOR_EXTENSIONS
+    for comment, name in re.findall(r'# (.+)|"(\w+)"', listing):
+        if comment:
+            title = comment
+        else:
+            titles[name] = title
+    return titles
+
+
+def _list_topics() -> list[str]:
+    """Return the titles of the further pages of ``hansa.algorithms``."""
+    titles = dict.fromkeys(_read_extension_pages().values())
+    return [title for title in titles if title != FOR_EXTENSIONS]
+
+
+@cache
 def list_entries() -> list[Entry]:
     """Return every public object once. The documented modules are left out, because each has a page."""
     exporters_by_object = defaultdict[tuple[str, str], list[str]](list)
@@ -126,7 +150,7 @@ def list_entries() -> list[Entry]:
 
         by_depth = sorted(exporters, key=lambda module: module.count("."))
         if FOR_EXTENSIONS in exporters:
-            entries.append(Entry(name, FOR_EXTENSIONS, FOR_EXTENSIONS, tuple(exporters)))
+            entries.append(Entry(name, FOR_EXTENSIONS, _read_extension_pages()[name], tuple(exporters)))
         else:
             entries.append(Entry(name, by_depth[0], by_depth[-1], tuple(exporters)))
     return entries
@@ -145,20 +169,24 @@ def _render_directive(identifier: str, **options: object) -> str:
     return "\n".join(lines) + "\n"
 
 
+def _render_entry(entry: Entry) -> str:
+    return _render_directive(entry.anchor, heading_level=2, toc_label=entry.name)
+
+
 def _render_exports(module: str) -> list[str]:
     """Return links to a module's exports that other pages describe, and then the descriptions of the rest."""
     links_by_page = defaultdict[str, list[str]](list)
     directives = []
     for entry in _list_exported(module):
         if entry.page == module:
-            directives.append(_render_directive(entry.anchor, heading_level=2, toc_label=entry.name))
+            directives.append(_render_entry(entry))
         else:
             links_by_page[entry.page].append(f"[`{entry.name}`][{entry.anchor}]")
 
     if not links_by_page:
         return directives
 
-    groups = [f"- **{page}:** {', '.join(links_by_page[page])}" for page in MODULES if page in links_by_page]
+    groups = [f"- **{page}:** {', '.join(links)}" for page, links in links_by_page.items()]
     return ["These names are described on other pages:\n", *groups, "", *directives]
 
 
@@ -175,19 +203,38 @@ def render_index() -> str:
     return "\n".join([f"# hansa\n\n{introduction}\n", lead, *_render_exports("hansa")])
 
 
-def _get_address(module: str) -> str:
-    return f"reference/api/{module.removeprefix('hansa.')}.md"
+def render_topic(title: str) -> str:
+    """Return a further page of ``hansa.algorithms``."""
+    entries = [entry for entry in _list_exported(FOR_EXTENSIONS) if entry.page == title]
+    lead = f"# {title}\n\nImport these names from [`{FOR_EXTENSIONS}`][{FOR_EXTENSIONS}].\n"
+    return "\n".join([lead, *map(_render_entry, entries)])
+
+
+def _get_address(title: str) -> str:
+    """Return the path of a page, such as ``reference/api/plan.md`` or ``reference/api/algorithms.stages.md``."""
+    if title in MODULES:
+        return f"reference/api/{title.removeprefix('hansa.')}.md"
+
+    first_word = re.split(r"\W", title)[0].lower()
+    return f"reference/api/algorithms.{first_word}.md"
 
 
 def pages() -> dict[str, str]:
     """Return the Markdown of each reference page by its path."""
-    return {_get_address(module): render_index() if module == "hansa" else render_module(module) for module in MODULES}
+    texts = {module: render_index() if module == "hansa" else render_module(module) for module in MODULES}
+    texts |= {title: render_topic(title) for title in _list_topics()}
+    return {_get_address(title): text for title, text in texts.items()}
 
 
 def navigation() -> list[dict[str, Any]]:
     """Return the entries of the reference section."""
-    sections = [
-        {title: [{f"hansa.{module}": _get_address(module)} for module in modules]}
-        for title, modules in SECTIONS.items()
-    ]
+    sections = []
+    for heading, modules in SECTIONS.items():
+        titles = []
+        for module in modules:
+            titles.append(f"hansa.{module}")
+            if titles[-1] == FOR_EXTENSIONS:
+                titles += _list_topics()
+        sections.append({heading: [{title: _get_address(title)} for title in titles]})
+
     return [{"Python API": [{"import hansa": _get_address("hansa")}, *sections]}]

@@ -148,8 +148,8 @@ from hansa.horizontal.engine.local_settings import defers_to_learner, get_overri
 from hansa.horizontal.engine.logit_adjustment import to_output_offsets
 from hansa.horizontal.engine.server import Synchronous
 
+# Each comment in this list begins a page of the API reference.
 __all__ = [
-    # Horizontal algorithms
     "Synchronous",
     "Algorithm",
     "ClientRound",
@@ -164,7 +164,6 @@ __all__ = [
     "OptimizerConstraint",
     "ClientWeights",
     "UpdateTracking",
-    # Local training
     "LocalWork",
     "StepRule",
     "StepContext",
@@ -172,7 +171,6 @@ __all__ = [
     "LossTerm",
     "TrainingBatch",
     "ForwardPass",
-    # Helpers for hooks
     "fedavg_step",
     "apply_mean_update",
     "add_to_trainable",
@@ -189,7 +187,7 @@ __all__ = [
     "match_tensors",
     "select_batch_norm",
     "select_head",
-    # Aggregation stages
+    # Stages and robust rules
     "Stage",
     "ClientStage",
     "ServerStage",
@@ -206,13 +204,11 @@ __all__ = [
     "Aggregation",
     "CollectRequest",
     "Collected",
-    # The values that pass through the stages
     "Update",
     "Bounded",
     "Encoded",
     "Mean",
     "Noised",
-    # Robust rules
     "Rule",
     "Tolerant",
     "RuleContext",
@@ -261,7 +257,6 @@ __all__ = [
     "VerticalFacts",
     "ThreatModel",
     "ThreatStatement",
-    # Messages
     "Message",
     "Numbered",
     "Progress",
@@ -269,7 +264,7 @@ __all__ = [
     "Excused",
     "OBSERVER",
     "OWNER",
-    # Models, data, randomness and settings
+    # Models, data and settings
     "Params",
     "Layout",
     "Tensor",
