@@ -70,6 +70,7 @@ SMALL: Final[Mapping[str, Any]] = {
     "cohort": PARTIES,
     "concurrency": PARTIES,
     "buffer_size": 2,
+    "min_separation": 1,
     "epochs": 2,
     "security_level": "toy",
     "reveal_histograms": True,
