@@ -29,8 +29,8 @@ export function enrol(address: string, own: Credentials, request: Uint8Array): P
   return new Promise<string>((resolve, reject) => {
     client.makeUnaryRequest("/hansa.Hub/Call", asIs, asIs, packet, (error, answer) => {
       if (error || !answer) return reject(errorOf(error));
-      const { tag, fields } = decode(answer, ["hansa.api.certified/1", "hansa.api.problem/1"]);
-      if (tag === "hansa.api.problem/1") return reject(new HansaError(fields.kind, fields.what));
+      const { tag, fields } = decode(answer, ["hansa.api.certified/1", "hansa.api.problem/2"]);
+      if (tag === "hansa.api.problem/2") return reject(new HansaError(fields.kind, fields.what));
       return resolve(Buffer.from(fields.certificate).toString());
     });
   }).finally(() => client.close());

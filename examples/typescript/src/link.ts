@@ -13,11 +13,13 @@ import type { Identity } from "./identity.js";
 import { log } from "./log.js";
 import type { Fields } from "./messages.js";
 
+const PROTOCOL = 8n;
 const LONGEST_INLINE = 65_536;
 const PIECE = 1_048_576;
 const PACKETS = [
   "hansa.link.sending/1",
   "hansa.link.received/1",
+  "hansa.link.batch/1",
   "hansa.link.refused/1",
   "hansa.link.probe/1",
   "hansa.link.farewell/1",
@@ -110,7 +112,8 @@ export class Link {
       });
       const lanes = [...this.lanes].map(([run, { received }]) => ({ run, received, partial: 0n, offset: 0n }));
       const { epoch, instance, hub: known } = this;
-      stream.write(encode("hansa.link.hello/1", { protocol: 1n, oldest: 1n, software: "typescript", instance, epoch, known, lanes }));
+      const versions = { protocol: PROTOCOL, oldest: PROTOCOL, software: "typescript" };
+      stream.write(encode("hansa.link.hello/1", { ...versions, instance, epoch, known, lanes }));
     });
   }
 
@@ -157,6 +160,10 @@ export class Link {
         return this.confirmed(fields.run, fields.seq);
       case "hansa.link.received/1":
         return this.confirmed(fields.run, fields.seq);
+      case "hansa.link.batch/1":
+        for (const { run, seq } of fields.received) this.confirmed(run, seq);
+        for (const sending of fields.parcels) this.announced(sending);
+        return undefined;
       case "hansa.link.probe/1":
         if (!fields.answer) this.stream?.write(encode(tag, { ...fields, answer: true }));
         return undefined;

@@ -44,6 +44,23 @@ export type Value<T> = T extends keyof Words
 
 const lanes = ["array of", { run: "lane", received: "count", partial: "count", offset: "count" }] as const;
 
+const sending = {
+  run: "lane",
+  seq: "number",
+  sender: "name",
+  receiver: "name",
+  sealed: "bool",
+  kind: "tag",
+  size: "count",
+  inline: ["nil or", "bytes"],
+  offset: "count",
+} as const;
+
+const received = { run: "lane", seq: "number" } as const;
+
+/** This node announces no schema of its table, so the runs in which it takes part agree on none. */
+const noSchema = ["nil or", {}] as const;
+
 const shape = {
   features: ["array of", "int"],
   tokens: "bool",
@@ -83,23 +100,14 @@ export const messages = {
     epoch: "epoch",
     lanes,
   },
-  "hansa.link.sending/1": {
-    run: "lane",
-    seq: "number",
-    sender: "name",
-    receiver: "name",
-    sealed: "bool",
-    kind: "tag",
-    size: "count",
-    inline: ["nil or", "bytes"],
-    offset: "count",
-  },
-  "hansa.link.received/1": { run: "lane", seq: "number" },
+  "hansa.link.sending/1": sending,
+  "hansa.link.received/1": received,
+  "hansa.link.batch/1": { received: ["array of", received], parcels: ["array of", sending] },
   "hansa.link.refused/1": { run: "lane", seq: "number", reason: "sentence" },
   "hansa.link.probe/1": { nonce: "count", answer: "bool" },
   "hansa.link.farewell/1": { reason: "sentence" },
 
-  "hansa.control.offer/1": {
+  "hansa.control.offer/2": {
     run: "run",
     attempt: "count",
     name: "sentence",
@@ -113,8 +121,10 @@ export const messages = {
     seconds: "float",
     others: ["map of", "int"],
     inputs: ["map of", "run"],
+    lineage: ["map of", "text"],
+    bundle: "bytes",
   },
-  "hansa.control.start/1": {
+  "hansa.control.start/2": {
     run: "run",
     attempt: "count",
     roles: ["map of", ["array of", "text"]],
@@ -122,18 +132,33 @@ export const messages = {
     shape: ["nil or", shape],
     epochs: ["map of", "epoch"],
     others: ["map of", "int"],
+    schema: noSchema,
+  },
+  "hansa.control.standby/1": { run: "run", attempt: "count", waiting: "bool" },
+  "hansa.control.pause-clocks/1": { run: "run", attempt: "count" },
+  "hansa.control.pause-state/1": {
+    run: "run",
+    attempt: "count",
+    is_paused: "bool",
+    is_suspended: "bool",
+    paused_seconds: "count",
   },
   "hansa.control.end/1": { run: "run", attempt: "count", status: "name", cause: "sentence" },
   "hansa.control.recall/1": { names: ["array of", "name"] },
-  "hansa.control.answer/1": {
+  "hansa.control.answer/3": {
     run: "run",
     attempt: "count",
     verdict: "name",
     reason: "sentence",
     address: "tag",
     shape: ["nil or", shape],
+    detail: "bytes",
+    data_version: "text",
+    schema: noSchema,
+    holds_result: "bool",
+    traces: "bool",
   },
-  "hansa.control.trouble/1": {
+  "hansa.control.trouble/2": {
     run: "run",
     attempt: "count",
     party: "name",
@@ -142,13 +167,14 @@ export const messages = {
     round: ["nil or", "count"],
     remedy: "sentence",
     fatal: "bool",
+    detail: "bytes",
   },
 
   "hansa.run.committed/1": { salt: "bytes", path: ["array of", "bytes"], head: "sentence" },
 
   "hansa.api.enrol/1": { request: "bytes" },
   "hansa.api.certified/1": { certificate: "bytes" },
-  "hansa.api.problem/1": { kind: "text", what: "text" },
+  "hansa.api.problem/2": { kind: "text", what: "text", detail: "bytes" },
 
   "hansa.train-task/2": {
     round: "int",

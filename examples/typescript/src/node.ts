@@ -14,15 +14,19 @@ import { UpdateLog } from "./updates.js";
 
 const HUB = "hub";
 const SERVER = "server";
+const NO_CODE = new Uint8Array();
 const FROM_HUB = [
-  "hansa.control.offer/1",
-  "hansa.control.start/1",
+  "hansa.control.offer/2",
+  "hansa.control.start/2",
+  "hansa.control.standby/1",
+  "hansa.control.pause-clocks/1",
+  "hansa.control.pause-state/1",
   "hansa.control.end/1",
   "hansa.control.recall/1",
 ] as const;
 
-type Offer = Fields<"hansa.control.offer/1">;
-type Start = Fields<"hansa.control.start/1">;
+type Offer = Fields<"hansa.control.offer/2">;
+type Start = Fields<"hansa.control.start/2">;
 
 /** The owner's policy: the data, the name that runs request it by, and the allowed submitter. */
 export interface Terms {
@@ -59,10 +63,15 @@ export class Node {
   private control(body: Buffer): void {
     const { tag, fields } = decode(body, FROM_HUB);
     switch (tag) {
-      case "hansa.control.offer/1":
+      case "hansa.control.offer/2":
         return this.answer(fields);
-      case "hansa.control.start/1":
+      case "hansa.control.start/2":
         return this.start(fields);
+      case "hansa.control.standby/1":
+        return this.standBy(fields);
+      case "hansa.control.pause-clocks/1":
+      case "hansa.control.pause-state/1":
+        return undefined; // this node has no timeouts and no workers to pause
       case "hansa.control.end/1":
         return this.end(fields);
       case "hansa.control.recall/1":
@@ -71,7 +80,7 @@ export class Node {
   }
 
   private answer(offer: Offer): void {
-    const { run, attempt } = offer;
+    const { run } = offer;
     need(!this.runs.has(run), "the run is in progress on this node; it must end before it is offered again");
     let reason = "";
     try {
@@ -79,10 +88,22 @@ export class Node {
     } catch (error) {
       reason = sentenceOf(error);
     }
+    this.sendAnswer(offer, reason);
+  }
+
+  /** This node reserves nothing for a run, so it only has to accept again when it is called up. */
+  private standBy({ run, attempt, waiting }: Fields<"hansa.control.standby/1">): void {
+    const offer = this.runs.get(run)?.offer;
+    if (offer?.attempt === attempt && !waiting) this.sendAnswer(offer, "");
+  }
+
+  /** Accept an offer, or refuse it if there is a reason. */
+  private sendAnswer({ run, attempt }: Offer, reason: string): void {
     const verdict = reason === "" ? "accepted" : "refused";
     log(`run ${run}: ${verdict} ${reason}`);
     const shape = reason === "" ? shapeOf(this.terms.table) : null;
-    this.toHub("hansa.control.answer/1", { run, attempt, verdict, reason, address: "", shape });
+    const unused = { address: "", detail: NO_CODE, data_version: "", schema: null, holds_result: false, traces: false };
+    this.toHub("hansa.control.answer/3", { run, attempt, verdict, reason, shape, ...unused });
   }
 
   /** Validate an offer. The node checks the plan, parties and keys itself instead of trusting the hub. */
@@ -149,7 +170,8 @@ export class Node {
   private trouble({ offer }: Run, error: Error, fatal: boolean): void {
     const { run, attempt } = offer;
     const [party, kind, cause] = [this.identity.name, kindOf(error), sentenceOf(error)];
-    this.toHub("hansa.control.trouble/1", { run, attempt, party, kind, cause, round: null, remedy: "", fatal });
+    const unused = { round: null, remedy: "", detail: NO_CODE };
+    this.toHub("hansa.control.trouble/2", { run, attempt, party, kind, cause, fatal, ...unused });
   }
 
   private toHub<T extends Tag>(kind: T, fields: Fields<T>): void {
@@ -184,7 +206,7 @@ export class Node {
     const me = this.identity.name;
     const [sender, receiver] = senderHost === me ? [me, SERVER] : [SERVER, me];
     const epochs = senderHost === me ? [this.link.epoch, epoch] : [epoch, this.link.epoch];
-    const run = [offer.run, offer.attempt, ...epochs].join("/");
+    const run = [offer.run, offer.attempt, ...epochs, offer.digest].join("/");
     return { federation: this.identity.federation, run, senderHost, receiverHost, sender, receiver, tag, sequence };
   }
 }

@@ -40,7 +40,8 @@ test("frames", () => {
   for (const { name, place, expect } of frames) {
     if (expect === "ok" && name! in messages) places.set(place!, [...(places.get(place!) ?? []), name as Tag]);
   }
-  const known = frames.filter(({ name, expect }) => expect !== "ok" || name! in messages);
+  // This node never takes part in a run with a schema.
+  const known = frames.filter(({ name, expect }) => expect !== "ok" || (name! in messages && name !== "hansa.control.start/2"));
   const counts = { ok: 0, refused: 0 };
   for (const { name, place, expect, hex, fields } of known) {
     const tags = places.get(place!);

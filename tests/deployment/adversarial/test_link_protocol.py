@@ -139,7 +139,7 @@ INVALID_FIRST_PACKETS: list[bytes] = [
 def test_invalid_hello_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with rogue_federation(tmp_path) as (fed, identity, _):
-            hello_fields = {"protocol": 1, "oldest": 1, "software": "0", "instance": "odd", "epoch": "e" * 32}
+            hello_fields = {"protocol": 8, "oldest": 8, "software": "0", "instance": "odd", "epoch": "e" * 32}
             hello_fields |= {"known": fed.hub.mailbox.epoch}
             for name, lanes in INVALID_LANES:
                 async with scripted_node(fed, identity, forge_frame(Hello, **hello_fields, lanes=lanes)) as rogue:

@@ -26,6 +26,7 @@ from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.catalogue import DatasetEntry
 from hansa.deployment.wire.fleet_releases import ReleaseFile
 from hansa.deployment.wire.packets import Hello, Received, Sending
+from hansa.deployment.wire.versions import require_same_protocol
 from hansa.errors import (
     HansaError,
     LinkError,
@@ -164,12 +165,14 @@ def test_integer_outside_int63_is_malformed(number: int) -> None:
 # Versions and refusals.
 
 
-def test_version_negotiation() -> None:
+def test_other_versions_are_refused() -> None:
     async def handshake(frame: bytes) -> Hello:
         async def read() -> bytes:
             return frame
 
-        return await read_hello(read)
+        hello = await read_hello(read)
+        require_same_protocol(hello, sender="the node", receiver="the hub")
+        return hello
 
     for case in GOLDEN["versions"]:
         frame = bytes.fromhex(case["hex"])
@@ -179,7 +182,7 @@ def test_version_negotiation() -> None:
             continue
         with pytest.raises(VersionMismatch) as caught:
             asyncio.run(handshake(frame))
-        assert f"versions {hello.oldest} to {hello.protocol}" in str(caught.value), case["name"]
+        assert f"wire protocol {hello.protocol}" in str(caught.value), case["name"]
         # The error keeps its class and message across an RPC.
         received = rpc.parse_error(rpc.error_text(caught.value))
         assert (type(received), str(received)) == (VersionMismatch, str(caught.value)), case["name"]
