@@ -12,13 +12,13 @@ from typing import Final, NamedTuple
 import hansa
 from hansa.artifacts import formats
 from hansa.core import message
-from hansa.core.wire_features import NEWEST_PROTOCOL
 from hansa.deployment.audit_log import reader, witness_server
 from hansa.deployment.identity.credentials import HOME_FORMAT, NODE_HOME_FORMAT
 from hansa.deployment.machine import staging
 from hansa.deployment.operations import backup
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 from hansa.deployment.wire import sealing
+from hansa.deployment.wire.packets import PROTOCOL
 
 RECORDED: Final = Path(__file__).with_suffix(".json")
 """For each release, the version of each format that it had."""
@@ -66,9 +66,7 @@ FORMATS: Final = {
     "manifest": Format(
         "`manifest.json` of a run folder", "`hansa.run-manifest/N` in `format`", formats.MANIFEST.version
     ),
-    "wire": Format(
-        "[Wire protocol](../../specs/wire-protocol.md#versions)", "the newest version in `hello`", NEWEST_PROTOCOL
-    ),
+    "wire": Format("[Wire protocol](../../specs/wire-protocol.md#versions)", "the version in `hello`", PROTOCOL),
 }
 
 

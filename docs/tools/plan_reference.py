@@ -50,16 +50,16 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | `[inputs]` | Earlier runs or model files to start from, as `"run:NAME"` or `"file:PATH"` | yes |
 | `[cohort]` | The [criteria](../analyse/cohorts.md#subset-rows-by-inclusion-and-exclusion-criteria) that a row must meet, as SQL conditions | yes |
 | `[variables]` | [Derived columns](../analyse/cohorts.md#derive-and-recode-variables), as SQL expressions, recodings or bands | yes |
-| `[labels]` | The [labels and units](../analyse/study.md#label-the-variables) of columns and variables in the report of an analysis. Every machine of the run then needs 0.6.0 | yes |
+| `[labels]` | The [labels and units](../analyse/study.md#label-the-variables) of columns and variables in the report of an analysis | yes |
 | `target`, `features` | [What a model predicts, and from what](../analyse/cohorts.md#train-on-a-study-cohort); by default as each site's source says | yes |
-| `targets` | In place of `target`, [several findings](data-sources.md#several-findings) with one output each. Every machine of the run then needs 0.7.0 | yes |
+| `targets` | In place of `target`, [several findings](data-sources.md#several-findings) with one output each | yes |
 | `optional_columns` | [Columns that some sites may lack](../analyse/cohorts.md#columns-that-some-sites-lack) | yes |
 | `[embeddings]` | The [frozen backbone](data-sources.md#embedded-columns) of each column of image paths or texts, as `"hf:NAME"` | yes |
-| `embed_whole` | Whether those backbones [read all of an image or a long text](data-sources.md#backbones), as with `defaults = "0.8"`. Every machine of the run then needs 0.7.0 | yes |
+| `embed_whole` | Whether those backbones [read all of an image or a long text](data-sources.md#backbones), as with `defaults = "0.8"` | yes |
 | `[preparation]` | [How each site's rows become examples](components/sources.md#options-of-all-tables) | yes |
 | `[codebook]` | Categories, fill values and scales on which the parties' tables agree | yes |
 | `name` | A label for the run | yes |
-| `purpose` | Why the run is wanted, in at most 500 characters, for the owners and their audit logs. Every machine of the run then needs 0.5.0 | yes |
+| `purpose` | Why the run is wanted, in at most 500 characters, for the owners and their audit logs | yes |
 | `[data]` | The [data of a simulation](#data) | yes |
 | `[simulation]` | [Settings of the simulator](#simulation) | no |
 | `[[attack]]` | [Byzantine parties](components/attacks.md), in a simulation only | no |

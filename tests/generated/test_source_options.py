@@ -243,14 +243,6 @@ def test_a_source_that_no_owner_reads_cannot_choose_the_weights():
     assert "'weight=rare'" in examine(plan, Binding("parquet:b"), replace(ANYTHING, expressions="none"))
 
 
-@pytest.mark.parametrize(
-    ("source", "is_needed"), [("folder:a?size=8", True), ("folder:a?test=b", False), ("csv:a?target=y", False)]
-)
-def test_older_nodes_do_not_join_a_plan_whose_options_they_ignore(source, is_needed):
-    summary = describe(make_plan(source, {}).to_toml(), ()).summary
-    assert ("SOURCE_OPTIONS" in (summary.wire_features or ())) == is_needed
-
-
 def test_a_sites_own_option_must_be_in_its_binding():
     plan = make_plan("folder:", {}, sites={"north": {"path": "a", "mean": 0.3}, "south": {"path": "b", "mean": 0.5}})
     assert "'mean=0.3'" in examine(plan, Binding("folder:c?mean=0.5"))

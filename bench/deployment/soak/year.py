@@ -78,7 +78,7 @@ def compare_costs(first: Cost, last: Cost) -> Figures:
 
 
 def _found_and_upgrade(consortium: Consortium) -> None:
-    """Found the consortium on 0.4.0, and upgrade one machine at a time, each in the middle of a training."""
+    """Found the consortium on 0.4.0, and upgrade all machines together."""
     try:
         release = extract_release("0.4.0")
     except pytest.skip.Exception as reason:
@@ -86,9 +86,9 @@ def _found_and_upgrade(consortium: Consortium) -> None:
 
     consortium.found(release, NODES)
     consortium.run_mix(NODES)
+    consortium.stop(*_MACHINES)
     for machine in _MACHINES:
-        consortium.show(f"{machine} is upgraded during a training")
-        consortium.run_mix(NODES, partial(consortium.restart, machine, CURRENT))
+        consortium.restart(machine, CURRENT)
     consortium.adopt_current_edition()
 
 

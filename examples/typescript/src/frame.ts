@@ -97,6 +97,7 @@ function readWord(type: keyof Words, value: unknown, tensors: Buffer): unknown {
   }
   if (type in TEXTS && typeof value === "string" && TEXTS[type as keyof typeof TEXTS].test(value)) return value;
   if (type === "float" && (typeof value === "number" || typeof value === "bigint")) return Number(value);
+  if (type === "ignored" && value !== undefined) return null;
   if (type === "bool" && typeof value === "boolean") return value;
   if (type === "bytes" && value instanceof Uint8Array) return value;
   if (type === "tensor" && value instanceof ExtData && value.type === 1) return readTensor(value, tensors);
@@ -131,6 +132,8 @@ const isOptional = (type: Type) => isCompound(type) && type[0] === "perhaps";
 interface Piece {
   bytes: Uint8Array;
   integer?: Uint8Array;
+  /** Whether it stands for the rest of a received body, whatever that holds. */
+  isIgnored?: boolean;
 }
 
 class Writer {
@@ -162,7 +165,8 @@ class Writer {
   /** Return whether a body equals what this writer produced. */
   wrote(body: Buffer): boolean {
     let place = 0;
-    for (const { bytes, integer } of this.body) {
+    for (const { bytes, integer, isIgnored } of this.body) {
+      if (isIgnored) return true;
       const starts = (form?: Uint8Array) => form !== undefined && body.subarray(place, place + form.length).equals(form);
       if (starts(bytes)) place += bytes.length;
       else if (integer !== undefined && starts(integer)) place += integer.length;
@@ -186,6 +190,7 @@ class Writer {
 
   private word(type: keyof Words, value: unknown): Piece {
     if (type === "tensor") return { bytes: this.tensor(value as Tensor) };
+    if (type === "ignored") return { bytes: pack(null), isIgnored: true };
     if (typeof value === "bigint") return { bytes: packInteger(value) };
     if (type !== "float") return { bytes: pack(value) };
     const number = value as number;

@@ -17,6 +17,8 @@ export interface Words {
   bool: boolean;
   bytes: Uint8Array;
   tensor: Tensor;
+  /** A message's last field, if this node has no use for it. Any value is read as nil. */
+  ignored: null;
 }
 
 export interface Tensor {
@@ -57,9 +59,6 @@ const sending = {
 } as const;
 
 const received = { run: "lane", seq: "number" } as const;
-
-/** This node announces no schema of its table, so the runs in which it takes part agree on none. */
-const noSchema = ["nil or", {}] as const;
 
 const shape = {
   features: ["array of", "int"],
@@ -132,7 +131,7 @@ export const messages = {
     shape: ["nil or", shape],
     epochs: ["map of", "epoch"],
     others: ["map of", "int"],
-    schema: noSchema,
+    schema: "ignored", // this node announces none, so it takes part only if the others encode their tables alike
   },
   "hansa.control.standby/1": { run: "run", attempt: "count", waiting: "bool" },
   "hansa.control.pause-clocks/1": { run: "run", attempt: "count" },
@@ -154,7 +153,7 @@ export const messages = {
     shape: ["nil or", shape],
     detail: "bytes",
     data_version: "text",
-    schema: noSchema,
+    schema: ["nil or", {}],
     holds_result: "bool",
     traces: "bool",
   },

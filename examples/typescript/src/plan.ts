@@ -1,6 +1,7 @@
 /** A run's plan: its digest and the settings that this node supports. Any other setting is rejected by name. */
 
 import { createHash } from "node:crypto";
+import { isDeepStrictEqual } from "node:util";
 import { parse } from "smol-toml";
 import { HansaError } from "./errors.js";
 import { byBytes } from "./frame.js";
@@ -17,41 +18,75 @@ export interface Plan {
 type Table = Record<string, unknown>;
 
 /** Server-only settings, which do not affect a client. */
-const SERVER = ["rounds", "deadline", "missed_quorum", "server_learning_rate", "over_selection", "sampling", "stop"];
+const SERVER = ["rounds", "deadline", "missed_quorum", "server_learning_rate", "over_selection", "sampling", "stop", "init_seed"];
+const EVALUATION = ["every", "parties", "parties_every", "keep_best", "pool_scores"];
+const LEARNER = ["optimizer", "batch_size", "epochs", "l2", "classes", "dtype", "engine", "metrics", "keep_optimizer"];
+/** How a plan writes a setting that has no value. */
+const NONE = { none: true };
 
-/** Return the digest of a plan: SHA-256 of its canonical JSON. */
+/** Return the digest of a plan: SHA-256 of its settings as canonical JSON. */
 export function digestOf(text: string): string {
   return createHash("sha256").update(canonical(read(text))).digest("hex");
 }
 
 /** Return the settings of a plan of FedAvg with softmax and a plain mean. */
 export function planOf(text: string): Plan {
-  const plan = only(read(text), "plan", ["name", "seed", "protocol", "learner", "aggregation"]);
-  const protocol = only(plan.protocol, "protocol", ["name", "cohort", "quorum", "evaluation", ...SERVER], "fedavg");
-  only(protocol.evaluation ?? {}, "evaluation", ["every", "parties", "parties_every", "keep_best"]);
-  const learner = only(plan.learner, "learner", ["name", "optimizer", "batch_size", "epochs", "l2", "classes", "dtype"], "softmax");
-  const optimizer = only(learner.optimizer ?? { name: "sgd" }, "optimizer", ["name", "learning_rate"], "sgd");
+  const plan = only(read(text), "plan", ["name", "seed", "protocol", "learner", "aggregation"], {});
+  const protocol = only(plan.protocol, "protocol", ["cohort", "quorum", "evaluation", ...SERVER], {
+    name: "fedavg",
+    broadcast: NONE,
+    attribution: NONE,
+    retrain: false,
+    refit: false,
+  });
+  only(protocol.evaluation, "evaluation", EVALUATION, {
+    held_out_clients: 0n,
+    held_out_site: "",
+    compare: NONE,
+    folds: NONE,
+    fold: 0n,
+  });
+
+  const learner = only(plan.learner, "learner", LEARNER, { name: "softmax", class_weights: NONE, dp_sgd: NONE });
+  const optimizer = only(learner.optimizer, "optimizer", ["learning_rate"], {
+    name: "sgd",
+    momentum: 0,
+    nesterov: false,
+    weight_decay: 0,
+    schedule: { name: "constant", over: "rounds" },
+  });
+
   const stages = plan.aggregation as unknown[];
   if (stages.length !== 1) throw refused("aggregation has more stages than a mean");
-  only(stages[0], "aggregation", ["name", "weights"], "mean");
+  only(stages[0], "aggregation", ["weights"], { name: "mean" });
+
   return {
-    learningRate: Number(optimizer.learning_rate ?? 0.1),
-    batchSize: Number(learner.batch_size ?? 32),
-    epochs: Number(learner.epochs ?? 1),
-    l2: Number(learner.l2 ?? 0),
-    least: Math.ceil(Number(protocol.cohort) * Number(protocol.quorum ?? 0.5) - 1e-9),
+    learningRate: Number(optimizer.learning_rate),
+    batchSize: Number(learner.batch_size),
+    epochs: Number(learner.epochs),
+    l2: Number(learner.l2),
+    least: Math.ceil(Number(protocol.cohort) * Number(protocol.quorum) - 1e-9),
   };
 }
 
-/** Integers are parsed as `bigint`, because the digest distinguishes 1 from 1.0. */
-const read = (text: string) => parse(text, { integersAsBigInt: true }) as Table;
+/** Return a plan's settings. Integers are parsed as `bigint`, because the digest distinguishes 1 from 1.0. */
+function read(text: string): Table {
+  const tables = parse(text, { integersAsBigInt: true }) as Table;
+  delete tables.format;
+  delete tables.non_default;
+  return tables;
+}
+
 const refused = (what: string) => new HansaError("ConfigError", `this node runs FedAvg with softmax and a mean: ${what}`);
 
-function only(value: unknown, place: string, known: string[], name?: string): Table {
+/** Check that each setting of a table is either `free`, or has the value that `fixed` gives it. */
+function only(value: unknown, place: string, free: string[], fixed: Table): Table {
   const table = value as Table;
-  if (name !== undefined && table.name !== name) throw refused(`${place} is '${String(table.name)}'`);
-  const other = Object.keys(table).find((key) => !known.includes(key));
-  if (other !== undefined) throw refused(`unsupported setting '${other}' of ${place}`);
+  for (const [key, setting] of Object.entries(table)) {
+    const isSupported = free.includes(key) || (Object.hasOwn(fixed, key) && canonical(setting) === canonical(fixed[key]));
+    if (isSupported) continue;
+    throw refused(key === "name" ? `${place} is '${String(setting)}'` : `unsupported setting '${key}' of ${place}`);
+  }
   return table;
 }
 
@@ -60,6 +95,7 @@ function canonical(value: unknown): string {
   if (typeof value === "bigint") return String(value);
   if (Array.isArray(value)) return `[${value.map(canonical).join(",")}]`;
   if (typeof value !== "object" || value === null) return JSON.stringify(value);
+  if (isDeepStrictEqual({ ...value }, NONE)) return "null";
   const entries = Object.entries(value).sort(([a], [b]) => byBytes(a, b));
   return `{${entries.map(([key, item]) => `${JSON.stringify(key)}:${canonical(item)}`).join(",")}}`;
 }

@@ -40,8 +40,7 @@ test("frames", () => {
   for (const { name, place, expect } of frames) {
     if (expect === "ok" && name! in messages) places.set(place!, [...(places.get(place!) ?? []), name as Tag]);
   }
-  // This node never takes part in a run with a schema.
-  const known = frames.filter(({ name, expect }) => expect !== "ok" || (name! in messages && name !== "hansa.control.start/2"));
+  const known = frames.filter(({ name, expect }) => expect !== "ok" || name! in messages);
   const counts = { ok: 0, refused: 0 };
   for (const { name, place, expect, hex, fields } of known) {
     const tags = places.get(place!);
@@ -49,7 +48,7 @@ test("frames", () => {
     const frame = Buffer.from(hex!, "hex");
     assert.equal(failure(() => decode(frame, tags)), expect, name);
     counts[expect === "ok" ? "ok" : "refused"] += 1;
-    if (expect !== "ok") continue;
+    if (expect !== "ok" || name === "hansa.control.start/2") continue; // the node does not keep a start's schema
     const message = decode(frame, tags);
     assert.deepEqual(plain(message.fields), fields, name);
     assert.equal(encode(message.tag, message.fields).toString("hex"), hex, name);

@@ -8,7 +8,6 @@ import pytest
 import hansa as hs
 from hansa import analytics as an
 from hansa.analytics.rounds.setup import QuerySetup
-from hansa.core.wire_features import WireFeature
 from hansa.presentation.incomplete_answers import states_omission
 from tests.analytics.disclosure import extreme_patients
 from tests.analytics.disclosure.extreme_patients import INDEX, MODELS, assert_same_estimates
@@ -174,9 +173,8 @@ def test_node_refuses_an_omission_that_the_plan_does_not_state(monkeypatch):
     assert "MessageRefused" in run(MODELS["linear"]("age + dialysis")).cause
 
 
-def test_only_a_plan_that_omits_needs_the_feature():
+def test_only_a_plan_that_omits_states_the_setting():
     plans = [make_plan(MODELS["linear"]("age"), rare_terms=value) for value in ("refuse", "omit")]
-    assert [WireFeature.RARE_TERMS in plan.protocol.facts().wire_features for plan in plans] == [False, True]
     assert ["rare_terms" in plan.to_toml() for plan in plans] == [False, True]
 
 
