@@ -217,7 +217,7 @@ BATCHED: list[Any] = [
     Softmax(classes=3, optimizer=SGD(0.2, momentum=0.5), batch_size=4),
     Softmax(classes=3, optimizer=SGD(0.2, momentum=0.5), batch_size=4, engine="book"),
     *(Torch(model=lambda: nn.Linear(5, 3), optimizer=SGD(0.2, momentum=0.5), batch_size=4, engine=engine)
-      for engine in ("auto", "sequential", "vectorized")),
+      for engine in ("auto", "sequential", "batched")),
     Sklearn(SGDClassifier(), classes=3),
 ]  # fmt: skip
 
@@ -241,7 +241,7 @@ def test_fit_many_supports_per_party_models(learner: BatchLearner) -> None:
 
 def test_per_party_models_reject_layout_mismatch_and_low_rank_engine() -> None:
     data = Examples(X, CLASSES)
-    learner = Torch(model=lambda: nn.Linear(5, 3), engine="low_rank")
+    learner = Torch(model=lambda: nn.Linear(5, 3), engine="layerwise")
     params = learner.init(KEY, data)
     with pytest.raises(ConfigError, match="custom starting point"):
         learner.fit_many([params, params], [data] * 2, [LocalWork()] * 2, [KEY] * 2)

@@ -156,7 +156,7 @@ def batch_norm_net(**settings: Any) -> nn.Module:
         ({"loss": lambda output, target: output[1].sum()}, "batch of size 1"),
         ({"model": remembers_in_closure}, "state outside the module"),
         ({"precision": "bfloat16"}, "precision 'float32'"),
-        ({"engine": "vectorized"}, "engine 'auto'"),
+        ({"engine": "batched"}, "engine 'auto'"),
     ],
 )
 def test_settings_that_void_dp_are_rejected(settings: dict[str, Any], reason: str) -> None:

@@ -156,7 +156,7 @@ def make_learner(function, **settings):
 
 
 @pytest.mark.slow(except_for=["clamp_an_alias_if_large-auto", "clamp_in_numpy-auto", "hook_a_tensor-auto"])
-@pytest.mark.parametrize("engine", ["auto", "low_rank", "layerwise", "batched"])
+@pytest.mark.parametrize("engine", ["auto", "layerwise", "batched"])
 @pytest.mark.parametrize(
     "function",
     [
@@ -204,14 +204,3 @@ def test_auto_follows_the_number_of_parties_and_the_optimizer(train):
     learner = make_learner(residual)
     assert [train(learner, parties)[0] for parties in (3, 4)] == ["sequential", "layerwise"]
     assert train(replace(learner, optimizer=Adam()))[0] == "batched"
-
-
-@pytest.mark.parametrize(
-    ("former", "successor"), [("low_rank", "layerwise"), ("vectorized", "batched"), ("compiled", "batched")]
-)
-def test_a_former_name_selects_its_successor(train, former, successor):
-    learner = make_learner(residual, engine=former)
-    used, note = train(learner, parties=2)
-    assert used == successor
-    assert successor in note
-    assert learner.engine == former  # the plan's digest covers it

@@ -48,7 +48,7 @@ def test_step_matches_torch(dtype: torch.dtype) -> None:
         np.testing.assert_allclose(trained[name], value.float().numpy(), rtol=2 * torch.finfo(dtype).eps, atol=1e-3)
 
 
-@pytest.mark.parametrize("engine", ["low_rank", "vectorized"])
+@pytest.mark.parametrize("engine", ["layerwise", "batched"])
 def test_fast_engines_reject_half_precision(engine: Any) -> None:
     learner = Torch(model=lambda: nn.Linear(6, 2).bfloat16(), engine=engine)
     with pytest.raises(ConfigError, match="precision is bfloat16"):

@@ -175,7 +175,7 @@ def test_algorithms_give_the_same_model_as_on_arrays(name):
 
 def test_settings_that_need_arrays_are_rejected_by_name():
     with pytest.raises(ConfigError, match=r"Torch.engine.* needs arrays"):
-        Torch(model=net, engine="vectorized").init(Key.root(0), LocalData.empty())
+        Torch(model=net, engine="batched").init(Key.root(0), LocalData.empty())
 
 
 @pytest.mark.slow(except_for=["cross_entropy-3-3", "loss1-None-64"])
@@ -217,7 +217,7 @@ def test_outputs_too_large_to_hold_are_evaluated_batch_by_batch(monkeypatch):
         (DATASET, "auto", False),
         (DataLoader(DATASET, 5), "auto", True),
         ([*zip(X, Y, strict=True)], "auto", True),
-        ([*zip(X, Y, strict=True)], "vectorized", False),
+        ([*zip(X, Y, strict=True)], "batched", False),
     ],
 )
 def test_tensors_in_memory_and_the_fast_engines_keep_arrays(source, engine, is_lazy, monkeypatch):

@@ -182,7 +182,7 @@ def test_mismatched_parameters_are_rejected() -> None:
         ("metrics", ("f1", "f1"), "twice"),
         ("metrics", (7,), "names or functions"),
         ("metrics", ("r2",), "is a classifier; use one of accuracy"),
-        ("engine", "lowrank", "did you mean 'low_rank'"),
+        ("engine", "layer_wise", "did you mean 'layerwise'"),
         ("buffers", "averaged", "did you mean 'average'"),
         ("precision", "float8", "float"),
         ("optimizer", 0.05, "SGD, Adam or AdamW"),

@@ -477,8 +477,8 @@ def test_no_engine_ignores_or_mixes_up_the_works_of_a_call(engine):
         ({"engine": "batched"}, Feature.LOGIT_OFFSETS, []),
         ({"engine": "batched"}, Feature.STEP_RULE, ["warning"]),
         ({"engine": "batched"}, Feature.LOSS_TERM, ["error"]),
-        ({"engine": "low_rank"}, Feature.GRADIENT_CORRECTION, ["error"]),
-        ({"engine": "compiled"}, Feature.FULL_BATCH, []),
+        ({"engine": "layerwise"}, Feature.GRADIENT_CORRECTION, ["error"]),
+        ({"engine": "batched"}, Feature.FULL_BATCH, []),
         ({"dp_sgd": DPSGDConfig(noise_multiplier=1.0)}, Feature.STEP_RULE, ["error"]),
     ],
 )

@@ -98,6 +98,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         unverified: the paths that are not covered in full, each with the reason.
         python: the Python version. Digests of bytecode cannot be compared between two versions.
         portable: the digests of source text that then stand in for those of ``code``.
+        compared_by_source: the paths of ``code`` whose digests Hansa computed in another way, so that ``portable`` stands in.
         embedded_with: the version of PyTorch that computed the plan's embeddings. Another may round them differently.
         checkpoint_key: identifies the checkpoints of this run.
     """
@@ -113,6 +114,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     unverified: dict[str, str] = {}
     python: str = ""
     portable: dict[str, str] = {}
+    compared_by_source: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     embedded_with: str = ""
     checkpoint_key: str = ""
 
@@ -140,26 +142,30 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return {path: (first.get(path), second.get(path)) for path in paths if first.get(path) != second.get(path)}
 
     def list_incomparable(self, current: Manifest) -> list[str]:
-        """Return the paths at which this recorded manifest may differ from ``current`` only because of Python or PyTorch.
+        """Return the paths at which this recorded manifest may differ from ``current`` only because of a software version.
 
         A path whose portable digest has changed is not among them.
         """
         has_other_python = self.python not in ("", current.python)
-        if not has_other_python and self.embedded_with == current.embedded_with:
-            return []
+        has_other_torch = self.embedded_with != current.embedded_with
 
-        paths = []
+        by_source = list(current.portable) if has_other_python else self.compared_by_source or ()
+        paths = [
+            f"code.{path}"
+            for path, text in current.portable.items()
+            if path in by_source and self.portable.get(path, text) == text
+        ]
         if has_other_python:
-            paths += [
-                f"code.{path}" for path, text in current.portable.items() if self.portable.get(path, text) == text
-            ]
             paths += [f"{get_data_path(role)}.partition.code" for role in current.data]
 
-        for role, record in current.data.items():
-            path = get_data_path(role)
-            if record.portable and self.data.get(role, record).portable in ("", record.portable):
-                paths += [f"{path}.digest", f"{path}.content", f"{path}.assignment"]
+        if has_other_python or has_other_torch:
+            for role, record in current.data.items():
+                path = get_data_path(role)
+                if record.portable and self.data.get(role, record).portable in ("", record.portable):
+                    paths += [f"{path}.digest", f"{path}.content", f"{path}.assignment"]
 
+        if not paths:
+            return []
         return [path for path, values in self.differences(current).items() if path in paths and all(values)]
 
     def experiment(self) -> dict[str, Any]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
 from hansa._installation import join_command
 from hansa.artifacts import model_file
@@ -19,9 +18,8 @@ from hansa.artifacts.unfinished_model import UnfinishedModel
 from hansa.core.learner import TreeLearner
 from hansa.errors import ConfigError, ResumeError
 from hansa.migrations import checkpoint
+from hansa.migrations.manifest import FIRST_FORMAT
 from hansa.plan import Plan
-
-_FIRST_MANIFEST_FORMAT: Final = "hansa.run-manifest/1"
 
 
 def can_resume(folder: Path) -> bool:
@@ -39,7 +37,7 @@ def can_resume(folder: Path) -> bool:
         return True
 
     # In the first format, 0.8.0 marked the runs that it had begun itself.
-    return manifest.get("format") != _FIRST_MANIFEST_FORMAT or manifest.get("predates_0_8") is False
+    return manifest.get("format") != FIRST_FORMAT or manifest.get("predates_0_8") is False
 
 
 def refuse(folder: Path, plan: Plan, command: Sequence[str]) -> ResumeError:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, Final
 
 from hansa.migrations.settings_files import upgrade_keys, upgrade_plan
 from hansa.migrations.stored_plan import upgrade_tables
 
+FIRST_FORMAT: Final = "hansa.run-manifest/1"
+
+_CLASSES_WITH_ALIASES: Final = re.compile(r"learner|aggregation\[\d+\].*")
+"""The paths of a user's learner and stages. Up to 0.8.0, Hansa added former names to their classes, which entered the digests."""
 _PARTITIONERS: Final = {"Dirichlet": "partitioners.dirichlet", "QuantitySkew": "partitioners.quantity_skew"}
 """The partitioners with a renamed setting. A manifest knows them by their classes."""
 
@@ -18,7 +23,7 @@ def upgrade_manifest(stored: dict[str, Any]) -> dict[str, Any]:
     >>> upgrade_manifest({"simulation": {"node": {"min_rows": 5, "at_node": True}}})
     {'simulation': {'node': {'min_rows': 5, 'check_inference': True}}}
     """
-    if stored.get("format") not in (None, "hansa.run-manifest/1"):
+    if stored.get("format") not in (None, FIRST_FORMAT):
         return stored
 
     upgraded = dict(stored)
@@ -28,6 +33,8 @@ def upgrade_manifest(stored: dict[str, Any]) -> dict[str, Any]:
         upgraded["simulation"] = _upgrade_simulation(stored["simulation"])
     if isinstance(stored.get("data"), Mapping):
         upgraded["data"] = {role: _upgrade_data(record) for role, record in stored["data"].items()}
+    if stored.get("format") == FIRST_FORMAT and isinstance(stored.get("portable"), Mapping):
+        upgraded["compared_by_source"] = [path for path in stored["portable"] if _CLASSES_WITH_ALIASES.fullmatch(path)]
     return upgraded
 
 

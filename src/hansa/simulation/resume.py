@@ -257,11 +257,13 @@ class Resumption:
 
 
 def describe_incomparable(recorded: Manifest, current: Manifest) -> str:
-    """Return what cannot be verified of a run that began under another version of Python or PyTorch."""
+    """Return what cannot be verified of a run that began under another version of Python, PyTorch or Hansa."""
     if recorded.python not in ("", current.python):
         cause = f"the run began with Python {recorded.python}, whose bytecode differs from that of {current.python}"
-    else:
+    elif recorded.embedded_with != current.embedded_with:
         cause = "another version of PyTorch may round the run's embeddings differently"
+    else:
+        cause = "the run began with a version of Hansa that computed the digests of classes differently"
 
     paths = ", ".join(recorded.list_incomparable(current))
     return f"{cause}, so it cannot be fully verified that these are unchanged: {paths}"

@@ -122,7 +122,7 @@ def test_invalid_layer_settings_are_rejected() -> None:
             replace(PLAIN, **invalid).fit(START, DATAS[0], LocalWork(1), KEYS[0])
     layered = replace(PLAIN, optimizer=SGD(0.1), rates={"0": 0.5})
     with pytest.raises(ConfigError, match="per-layer learning rates"):
-        replace(layered, engine="vectorized").fit(START, DATAS[0], LocalWork(1), KEYS[0])
+        replace(layered, engine="batched").fit(START, DATAS[0], LocalWork(1), KEYS[0])
     with pytest.raises(PlanError, match="one learning rate for all layers"):
         hs.Plan(hs.Scaffold(rounds=1, cohort=2), layered).protocol.roles(layered, hs.mean())
     with pytest.raises(ConfigError, match="protocol does not support per-layer settings"):

@@ -280,4 +280,4 @@ def test_a_code_bundle_rejects_the_setting(tmp_path):
 
 def test_a_fast_engine_rejects_the_setting():
     with pytest.raises(ConfigError, match="cannot keep the optimizer's state"):
-        make_learner("torch", MOMENTUM, engine="vectorized")
+        make_learner("torch", MOMENTUM, engine="batched")

@@ -11,6 +11,7 @@ import hansa as hs
 from hansa.errors import ResumeError
 from hansa.simulation import resume
 from hansa.simulation.recording import code
+from hansa.testing import LeastSquares, regression
 
 pytestmark = pytest.mark.slow
 
@@ -98,3 +99,37 @@ def test_grid_reuses_its_runs(monkeypatch):
         hs.grid(plan, {"protocol.rounds": [1, 2]}, data=data, seeds=1, folder="grid")
 
     assert len(list(Path("grid").rglob("manifest.json"))) == 2
+
+
+STAGE_SOURCE = """
+from dataclasses import dataclass
+from hansa.aggregation import ClientStage
+from hansa.core.update import Update
+
+@dataclass(frozen=True)
+class Identity(ClientStage[Update, Update]):
+    ordering_hint = "any place suits it"
+
+    def on_client(self, value, context, state):
+        return value, state
+"""
+
+
+def test_stage_in_the_first_manifest_format_is_compared_by_its_source():
+    def simulate(source, rounds, **options):
+        Path("stage.py").write_text(source)
+        linecache.clearcache()
+        stage = runpy.run_path(str(Path("stage.py").resolve()), run_name="__main__")["Identity"]()
+        plan = hs.Plan(hs.FedAvg(rounds=rounds, cohort=2), LeastSquares(), stage | hs.mean())
+        return hs.simulate(plan, regression((6, 9)), **options).raise_if_failed()
+
+    simulate(STAGE_SOURCE, 1, folder="run")
+    file = Path("run/manifest.json")
+    first_format = {"format": "hansa.run-manifest/1", "predates_0_8": False, "code": {"aggregation[0]": "other"}}
+    file.write_text(json.dumps(json.loads(file.read_text()) | first_format))
+
+    with pytest.raises(ResumeError, match="different code"):
+        simulate(STAGE_SOURCE.replace("value, state", "value, {}"), 2, folder="run", resume=True)
+
+    resumed = simulate(STAGE_SOURCE, 2, folder="run", resume=True)
+    assert resumed.params.flat.tolist() == simulate(STAGE_SOURCE, 2).params.flat.tolist()

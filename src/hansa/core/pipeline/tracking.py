@@ -123,7 +123,6 @@ class UpdateTracker:
     ) -> tuple[Any, StageState]:
         """Run a stage with error feedback."""
         if self._tracking.replaces_error_feedback:
-            state = _remove_residual(state)  # a run of an earlier release may have stored one
             result, new_state = self._run_known(stage, value, context, state)
             return result, _remove_residual(new_state)
 

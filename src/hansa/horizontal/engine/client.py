@@ -16,7 +16,7 @@ whatever it must remember is in its saved :class:`~hansa.horizontal.engine.party
 Two shortcuts give the same results faster, and a first reading can skip them. :func:`_contribute_plain_update` omits
 the hooks that FedAvg does not use, and :meth:`_Client.vectorize` lets a simulator run a whole cohort at once.
 
-Some released fields have names of their own. ``slots`` is the algorithm's state, such as a control variate, and
+Some fields have names of their own. ``slots`` is the algorithm's state, such as a control variate, and
 ``shared`` the part of the server's state that it broadcasts. ``memory`` is the state of the aggregation's stages, and
 ``told`` the settings that they broadcast. The ``allowance`` is the privacy budget. An *attempt* lasts from the start or
 resumption of a run to its interruption, and ``me.agreement`` is the digest that identifies it.

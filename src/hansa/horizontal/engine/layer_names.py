@@ -50,7 +50,7 @@ def list_stage_groups(aggregation: Aggregation[Any, Any]) -> list[LayerGroup]:
 
 
 def _report_unknown_head(learner: Learner, layout: Layout, example: Examples) -> None:
-    """Reject a model whose output layer the learner cannot identify; only warn where 0.2.0 took its last layer."""
+    """Reject a model whose output layer the learner cannot identify; only warn if its last layer can stand in."""
     last = layout.names[len(layout.names) - len(layout.buffers) - 1]
     problem = (
         f"{type(learner).__name__} cannot trace this model to find its output layer; set the protocol's head to names or"

@@ -93,7 +93,7 @@ class FedNova(Synchronous):
             features={Feature.PROXIMAL_TERM} if self.mu else (),
             optimizer=constraint,
             proximal_terms={"mu": self.mu},
-            tolerates_divergence=True,  # earlier releases ran such plans, which are correct with one local step
+            tolerates_divergence=True,  # such a plan is still correct with one local step
         )
 
     def algorithm(self, learner: Learner) -> Algorithm:

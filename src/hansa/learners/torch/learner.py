@@ -192,8 +192,7 @@ class Torch(RecordsSettings):
         buffers: ``"average"`` aggregates the running statistics. With ``"local"``, each party keeps its own across rounds
             and evaluates with them (SiloBN); :class:`~hansa.horizontal.personalization.fedbn.FedBN` keeps entire
             normalization layers local.
-        engine: ``"auto"``, ``"sequential"``, ``"layerwise"`` or ``"batched"``. The former name ``"low_rank"`` selects
-            ``"layerwise"``, and ``"vectorized"`` and ``"compiled"`` select ``"batched"``.
+        engine: ``"auto"``, ``"sequential"``, ``"layerwise"`` or ``"batched"``.
         device: ``"auto"`` for the machine's GPU if it has one, or ``"cpu"``, ``"cuda"``, ``"cuda:1"``, ``"mps"``, ... Only the
             parties' training requires it: the server, evaluation and prediction use the CPU on a machine without it.
         precision: of the forward pass: ``"float32"`` (the model's dtype), or autocast to ``"bfloat16"`` or ``"float16"``.
@@ -226,7 +225,7 @@ class Torch(RecordsSettings):
     metrics: tuple[MetricSpec, ...] | None = None
     max_grad_norm: float | None = None
     buffers: Literal["average", "local"] = "average"
-    engine: Literal["auto", "sequential", "low_rank", "vectorized", "compiled", "layerwise", "batched"] = "auto"
+    engine: Literal["auto", "sequential", "layerwise", "batched"] = "auto"
     device: str = "auto"
     precision: Literal["float32", "bfloat16", "float16"] = "float32"
     drop_last: bool = False

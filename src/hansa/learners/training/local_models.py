@@ -63,13 +63,10 @@ def remove_dp_sgd(learner: Learner) -> Learner:
     if implements(learner, ForwardsDPSGD):
         return learner.with_dp_sgd(None)
 
-    # The built-in learners store the setting under its former name.
     private_learner: Any = learner
-    settings = dataclasses.fields(private_learner) if dataclasses.is_dataclass(type(learner)) else ()
-    for name in ("private", "dp_sgd"):
-        if any(setting.name == name for setting in settings):
-            plain_learner: Learner = dataclasses.replace(private_learner, **{name: None})
-            return plain_learner
+    if "dp_sgd" in getattr(type(learner), "__dataclass_fields__", ()):
+        plain_learner: Learner = dataclasses.replace(private_learner, dp_sgd=None)
+        return plain_learner
     return learner
 
 

@@ -43,10 +43,6 @@ _CANDIDATES: Final[dict[str, tuple[type[Accelerator], ...]]] = {
     "sequential": (),
     "layerwise": (Layerwise,),
     "batched": (Batched,),
-    # The learner keeps a former name as it was given, because the plan's digest covers it.
-    "low_rank": (Layerwise,),
-    "vectorized": (Batched,),
-    "compiled": (Batched,),
 }
 ENGINES: Final = tuple(_CANDIDATES)
 """The values of ``Torch.engine``."""
@@ -130,7 +126,7 @@ def describe_engine(setting: str, config: TrainConfig, cached: CachedModule, exa
         except NotBatchableError as error:
             note = _describe_fallback(setting, error)
         else:
-            return "" if setting in ("auto", kind.name) else f"engine {setting!r} is a former name of {kind.name!r}"
+            return ""
 
     return note
 
