@@ -213,7 +213,7 @@ def test_fedmd_sends_no_model_and_declares_its_logits() -> None:
     assert any("model extraction" in threat for threat in statement(plan).threats)
 
 
-DP_LEARNER = replace(SMALL, classes=3, private=DPSGDConfig(noise_multiplier=1.0))
+DP_LEARNER = replace(SMALL, classes=3, dp_sgd=DPSGDConfig(noise_multiplier=1.0))
 
 
 def test_final_evaluation_does_no_unaccounted_training() -> None:
@@ -229,9 +229,9 @@ def test_final_evaluation_does_no_unaccounted_training() -> None:
 @pytest.mark.parametrize(
     "weaker",
     [
-        replace(DP_LEARNER, private=DPSGDConfig(noise_multiplier=0.1)),
+        replace(DP_LEARNER, dp_sgd=DPSGDConfig(noise_multiplier=0.1)),
         replace(DP_LEARNER, epochs=9),
-        replace(DP_LEARNER, private=None),
+        replace(DP_LEARNER, dp_sgd=None),
     ],
 )
 def test_per_party_learners_cannot_weaken_dp(weaker: MLP) -> None:

@@ -33,7 +33,7 @@ VARIANTS = {
     "plain": {},
     "momentum": {"optimizer": MOMENTUM},
     "kept_momentum": {"optimizer": MOMENTUM, "keep_optimizer": True},
-    "dp_sgd": {"private": NEGLIGIBLE_NOISE, "epochs": 3},
+    "dp_sgd": {"dp_sgd": NEGLIGIBLE_NOISE, "epochs": 3},
 }
 """The settings that change a learner's declaration. Each applies to the learners that have its fields."""
 ENGINES = {

@@ -98,7 +98,7 @@ def test_dropout_acts_and_checkpointing_changes_nothing(tmp_path):
 def test_base_keeps_its_dtype_and_adapters_are_float32(name, classes, private, tmp_path):
     make_base(name).to(torch.bfloat16).save_pretrained(tmp_path)
     run = train(
-        LoRA(base=f"hf:{tmp_path}", classes=classes, gradient_checkpointing=not classes), classes, private=private
+        LoRA(base=f"hf:{tmp_path}", classes=classes, gradient_checkpointing=not classes), classes, dp_sgd=private
     )
     dtypes = {(p.requires_grad, p.dtype) for p in run.model().parameters()}
     assert dtypes == {(True, torch.float32), (False, torch.bfloat16)}

@@ -161,7 +161,7 @@ def batch_norm_net(**settings: Any) -> nn.Module:
 )
 def test_settings_that_void_dp_are_rejected(settings: dict[str, Any], reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
-        Torch(**{"model": lambda: nn.Linear(6, 3), "private": LOW_NOISE, **settings}).init(Key.root(0), make_examples())
+        Torch(**{"model": lambda: nn.Linear(6, 3), "dp_sgd": LOW_NOISE, **settings}).init(Key.root(0), make_examples())
 
 
 def test_batch_norm_in_eval_mode_is_allowed() -> None:

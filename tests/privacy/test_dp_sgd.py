@@ -55,7 +55,7 @@ def examples(size: int = 40, seed: int = 0) -> Examples:
     ],
 )
 def test_engine_matches_reference_batched_and_unbatched(learner: Linear | Softmax | MLP) -> None:
-    learner = replace(learner, private=NEGLIGIBLE_NOISE, dtype="float64")
+    learner = replace(learner, dp_sgd=NEGLIGIBLE_NOISE, dtype="float64")
     datas = [examples(40), examples(0), examples(11, seed=1)]
     start = learner.init(Key.root(1), datas[0])
     works = [LocalWork(proximal=0.3, gradient_correction=np.full(start.size, 0.01)), LocalWork(), LocalWork(round=2)]

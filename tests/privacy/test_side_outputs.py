@@ -263,7 +263,7 @@ def make_pretrained():
 )
 def test_invalid_example_has_a_zero_gradient_under_dp_sgd(make_learner, features, labels):
     """Whatever is wrong with the first example, the update is the same, and differs from the one with a valid example."""
-    learner = replace(make_learner(), private=hs.learners.DPSGDConfig(1.0))
+    learner = replace(make_learner(), dp_sgd=hs.learners.DPSGDConfig(1.0))
 
     def train(feature=1, label=1):
         x = np.array([[feature, 1], [0, 1], [1, 0], [2, 3]])
@@ -283,7 +283,7 @@ def test_invalid_label_is_logged_at_the_party_under_dp_sgd(monkeypatch):
     handler = BufferingHandler(100)
     monkeypatch.setattr(logging.getLogger("hansa"), "handlers", [handler])
     data = make_data(None, 4)
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=4), replace(SOFTMAX, private=hs.learners.DPSGDConfig(1.0)))
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=4), replace(SOFTMAX, dp_sgd=hs.learners.DPSGDConfig(1.0)))
     expected = observe(plan, data)
     data.y[data.rows[0]] = 2
     assert observe(plan, data) == expected

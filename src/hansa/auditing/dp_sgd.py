@@ -24,6 +24,7 @@ from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.learners import SGD, DPSGDConfig
 from hansa.privacy.accountant import account
+from hansa.privacy.dp_sgd import replace_dp_sgd
 from hansa.privacy.empirical_epsilon import (
     PREDICTABLE_NOISE,
     AuditResult,
@@ -88,13 +89,13 @@ def audit_examples(
 
     settings: Any = learner
     privacy = DPSGDConfig(_NOISE_MULTIPLIER, settings.private.max_grad_norm)
-    audited: Any = replace(settings, private=privacy, batch_size=1, epochs=1, optimizer=SGD(_LEARNING_RATE))
+    audited: Any = replace_dp_sgd(replace(settings, batch_size=1, epochs=1, optimizer=SGD(_LEARNING_RATE)), privacy)
     release = example_release(audited, _DATASET_SIZE)
     assert release is not None
 
     key = Key.of_secret(Key.root(seed).digest)
     start = learner.init(key, example)
-    non_private = replace(settings, private=None)
+    non_private: Any = replace_dp_sgd(learner, None)
     without_canary, with_canary = _build_adjacent_datasets(non_private, start, example, privacy.max_grad_norm, key)
 
     # The attack measures how far an update moves along the canary's negative gradient.

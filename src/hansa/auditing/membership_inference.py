@@ -20,9 +20,7 @@ from hansa.auditing.canaries import count_correct_guesses
 from hansa.auditing.positive_control import apply_positive_control
 from hansa.auditing.server_view import observe_first_round, require_synchronous
 from hansa.core.examples import Examples
-from hansa.core.introspection import implements
-from hansa.core.learner import BatchLearner, Learner, SupportsGradients, example_release
-from hansa.core.learner.optional import HasDPSettings
+from hansa.core.learner import BatchLearner, Learner, SupportsGradients, example_release, uses_dp_sgd
 from hansa.core.params import Params
 from hansa.core.pipeline import stages
 from hansa.core.privacy.events import Mechanism
@@ -34,6 +32,7 @@ from hansa.plan import Plan
 from hansa.privacy import AuditResult, Guarantee, account, one_run_bound
 from hansa.privacy.budget import accounting_terms
 from hansa.privacy.claims import estimate_exposure
+from hansa.privacy.dp_sgd import replace_dp_sgd
 from hansa.privacy.empirical_epsilon import check_claim
 from hansa.simulation.modified_data import TransformedData
 from hansa.simulation.plan_data import split_for_audit
@@ -277,8 +276,8 @@ def compute_example_losses(learner: Learner, params: Params, parts: Sequence[Exa
 def _score_by_cosine(plan: Plan, half: RandomHalf, limit: int) -> tuple[Array, Mask]:
     """Return gradient cosine scores from the first round and the membership mask, stopping after ``limit`` examples."""
     learner = plan.learner
-    if implements(plan.learner, HasDPSettings):
-        learner = replace(learner, private=None)  # type: ignore[type-var]  # the attacker's gradients have no DP noise
+    if uses_dp_sgd(learner):
+        learner = replace_dp_sgd(learner, None)  # the attacker's gradients have no DP noise
 
     if not limit or not isinstance(learner, SupportsGradients):
         return np.zeros(0), np.zeros(0, bool)

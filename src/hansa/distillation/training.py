@@ -32,6 +32,7 @@ from hansa.errors import DataError
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
 from hansa.learners.schedules import Constant
+from hansa.privacy.dp_sgd import replace_dp_sgd
 
 _HELD_OUT_SHARE: Final = 0.1
 _PATIENCE_STEPS: Final = 200
@@ -288,4 +289,4 @@ def _without_dp(learner: Learner) -> Any:
     """Return the learner without DP-SGD, which protects local examples and is not needed for public ones."""
     if not uses_dp_sgd(learner):
         return learner
-    return dataclasses.replace(learner, private=None)  # type: ignore[type-var]
+    return replace_dp_sgd(learner, None)

@@ -110,8 +110,8 @@ class Pretrained:
 
         head: Any = self.head
         object.__setattr__(self, "dp_sgd", self.dp_sgd or head.private)
-        object.__setattr__(self, "head", replace(head, private=None))
-        object.__setattr__(self, "trained", replace(head, private=self.dp_sgd))
+        object.__setattr__(self, "head", replace(head, dp_sgd=None))
+        object.__setattr__(self, "trained", replace(head, dp_sgd=self.dp_sgd))
 
     def features(self, x: Array) -> Array:
         """Return the features of examples ``x`` (n, ...): shape (n, width), float32.
@@ -197,6 +197,11 @@ class Pretrained:
             heads = [self._head(model, shape) for model in params]
 
         return self.trained.fit_many(heads, [self._with_features(data) for data in datas], works, rngs)
+
+    @property
+    def private(self) -> DPSGDConfig | None:
+        """The noise and the clip norm of DP-SGD; None if it is off."""
+        return self.dp_sgd
 
     def privacy_event(self, examples: int) -> DPSGDEvent | None:
         """Return the privacy event of one local training on this many examples, or None without :attr:`dp_sgd`."""

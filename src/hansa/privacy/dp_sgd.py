@@ -130,7 +130,8 @@ def replace_dp_sgd(learner: Any, config: DPSGDConfig | None) -> Learner:
     if implements(learner, ForwardsDPSGD):
         return learner.with_dp_sgd(config)
 
-    replaced: Learner = replace(learner, private=config)
+    setting = "dp_sgd" if hasattr(learner, "dp_sgd") else "private"
+    replaced: Learner = replace(learner, **{setting: config})
     return replaced
 
 

@@ -78,7 +78,7 @@ def make_torch_model():
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("framework", ["numpy", "torch"])
 def test_dp_sgd(framework):
-    settings = {"batch_size": 10, "private": DPSGDConfig(1.0)}
+    settings = {"batch_size": 10, "dp_sgd": DPSGDConfig(1.0)}
     if framework == "numpy":
         learner = hs.learners.Softmax(classes=3, **settings)
     else:

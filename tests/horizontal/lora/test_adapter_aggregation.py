@@ -101,7 +101,7 @@ def test_invalid_model_or_scale_is_rejected() -> None:
         simulate(learner=hs.learners.Softmax())
     with pytest.raises(ConfigError, match=r"FedExLoRA\.scale"):
         simulate(scale=-1.0)
-    private = replace(LEARNER, private=hs.learners.DPSGDConfig(noise_multiplier=1.0))
+    private = replace(LEARNER, dp_sgd=hs.learners.DPSGDConfig(noise_multiplier=1.0))
     with pytest.raises(PlanError, match="does not support with dp_sgd"):
         simulate(learner=private)
 

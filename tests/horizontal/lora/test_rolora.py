@@ -94,6 +94,6 @@ def test_unmatched_patterns_and_dp_sgd_are_rejected() -> None:
         hs.RoLoRA(rounds=1, cohort=3, alternating_tensors=("*lora_B*",))
     with pytest.raises(ConfigError, match="the model has no tensor"):
         simulate(hs.RoLoRA(rounds=1, cohort=3), hs.learners.Softmax())
-    private = replace(LEARNER, private=hs.learners.DPSGDConfig(noise_multiplier=1.0))
+    private = replace(LEARNER, dp_sgd=hs.learners.DPSGDConfig(noise_multiplier=1.0))
     with pytest.raises(PlanError, match="does not support with dp_sgd"):
         simulate(hs.RoLoRA(rounds=1, cohort=3), private)

@@ -148,7 +148,7 @@ class SupportsAdapters(Protocol):
 
 @runtime_checkable
 class SupportsDP(Protocol):
-    """A learner that supports DP-SGD: a dataclass with the field ``private``.
+    """A learner that supports DP-SGD: a dataclass whose field ``dp_sgd``, or else ``private``, holds the settings.
 
     The guarantee needs a secret training key, which protocols get from :func:`hansa.core.party.fit_key`.
     """
@@ -164,7 +164,7 @@ class SupportsDP(Protocol):
 
 
 class HasDPSettings(Protocol):
-    """The part of :class:`SupportsDP` that has had the same name in every release."""
+    """The part of :class:`SupportsDP` that tells whether DP-SGD is on."""
 
     @property
     def private(self) -> object | None:

@@ -130,6 +130,11 @@ class NetworkLearner(RecordsSettings, ABC):
         """Train one party."""
         return self.fit_many(params, [data], [work], [rng])[0]
 
+    @property
+    def private(self) -> DPSGDConfig | None:
+        """The noise and the clip norm of DP-SGD; None if it is off."""
+        return self.dp_sgd
+
     def privacy_event(self, examples: int) -> DPSGDEvent | None:
         """Return the privacy event of one local training on this many examples, or None without :attr:`dp_sgd`."""
         return dp_sgd.release(self.dp_sgd, examples, self.batch_size, self.epochs)

@@ -499,6 +499,11 @@ class Torch(RecordsSettings):
             to_array=lambda moment: array_of(torch.as_tensor(moment)),
         )
 
+    @property
+    def private(self) -> DPSGDConfig | None:
+        """The noise and the clip norm of DP-SGD; None if it is off."""
+        return self.dp_sgd
+
     def privacy_event(self, examples: int) -> DPSGDEvent | None:
         """Return the privacy event of one local training on this many examples, or None without :attr:`dp_sgd`."""
         if self.dp_sgd is None:

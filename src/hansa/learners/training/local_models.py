@@ -10,20 +10,19 @@ The simulator trains many such models in a batch, and :func:`hansa.learners.alon
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import typing
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Final, final, runtime_checkable
+from typing import Final, final, runtime_checkable
 
 import numpy as np
 
 from hansa.core.capabilities import get_capabilities, list_requirements
 from hansa.core.examples import Examples, LocalData
 from hansa.core.fitted_steps import SPLIT_BY
-from hansa.core.introspection import implements
+from hansa.core.introspection import get_field_values, implements
 from hansa.core.learner import BatchLearner, Learner, LocalWork, uses_dp_sgd
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
@@ -33,7 +32,7 @@ from hansa.core.row_keys import hold_out_by_key, hold_out_latest, number_groups
 from hansa.core.tensor import Array
 from hansa.learners.metrics import direction, of_classes, own_metrics, rank_metrics, values
 from hansa.learners.training.stopping import StoppingRule
-from hansa.privacy.dp_sgd import ForwardsDPSGD
+from hansa.privacy.dp_sgd import ForwardsDPSGD, replace_dp_sgd
 
 if typing.TYPE_CHECKING:
     from hansa.data.federated import Origin
@@ -60,14 +59,9 @@ def remove_dp_sgd(learner: Learner) -> Learner:
     if not uses_dp_sgd(learner) or isinstance(learner, RunsScripts):
         return learner
 
-    if implements(learner, ForwardsDPSGD):
-        return learner.with_dp_sgd(None)
-
-    private_learner: Any = learner
-    if "dp_sgd" in getattr(type(learner), "__dataclass_fields__", ()):
-        plain_learner: Learner = dataclasses.replace(private_learner, dp_sgd=None)
-        return plain_learner
-    return learner
+    settings = get_field_values(learner)
+    has_setting = "dp_sgd" in settings or "private" in settings or implements(learner, ForwardsDPSGD)
+    return replace_dp_sgd(learner, None) if has_setting else learner
 
 
 def split_validation(train: Examples, key: Key, origin: Origin | None = None) -> tuple[Examples, Examples] | None:
