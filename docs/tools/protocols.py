@@ -433,7 +433,7 @@ def stage_name(stage: Any) -> str:
 
 def _caption(shown: Shown) -> str:
     settings = ", ".join(
-        f"{key} = {value}" for key, value in shown.explanation.display_settings.items() if key in {*SETTINGS, *SMALL}
+        f"{key} = {value}" for key, value in shown.explanation.settings.items() if key in {*SETTINGS, *SMALL}
     )
     return (
         f"Generated from the message log of a simulated run{settings and f', with {settings}'}; a dashed line is a report to the"
