@@ -71,7 +71,9 @@ _ALLOW_ALL: Final = Policy(
     approval="automatic",
     min_key_level="toy",
     allowed_imports=("bench.learners.image_program:*", _CNN),
-    allow_shared_noise=True,
+    published_constructions_only=False,
+    check_every_delta=False,
+    hold_retraining=False,
 )
 
 

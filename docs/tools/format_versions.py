@@ -53,7 +53,7 @@ FORMATS: Final = {
     "home": Format(
         "`identity/hub.json`, `identity/pins.json`, `address`, `hub.heads`",
         "`hansa.home/N` in `identity/format`",
-        f"{_get_number(HOME_FORMAT)}, or {_get_number(NODE_HOME_FORMAT)} for a new node",
+        f"{_get_number(HOME_FORMAT)}, or {_get_number(NODE_HOME_FORMAT)} for a node",
     ),
     "backup": Format("Backup", "tar owner name `hansa-backup`; `format` in `manifest.json`", backup.FORMAT),
     "witness": Format(

@@ -17,7 +17,6 @@ from hansa.config.settings import REQUIRED, settings
 from hansa.config.toml import inline
 from hansa.core.disclosure import DisclosureRules
 from hansa.data.site.binding import Binding
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.deployment.guard.policy.table import NODE_WIDE, Policy
 from hansa.deployment.machine.effective_settings import write_setting
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, template_gateway, template_node
@@ -56,7 +55,7 @@ With `HANSA_GATEWAY_LISTEN`, `hansa gateway` adds a new gateway's `[policy]` and
 
 ## node.toml
 
-A new node gets this file. `defaults` names the [edition](../deploy/policy.md#safe-defaults) of the policy's defaults, and this page shows those of a new node.
+A new node gets this file.
 
 ```toml
 {template_node()}```
@@ -145,7 +144,7 @@ def _render_default(hint: Any, default: Any) -> str:
 def pages() -> dict[str, str]:
     """Return the Markdown of the page by its address."""
     rendered: set[type] = set()
-    node = render_table(NodeSettings(policy=SAFE_POLICY), "", rendered)
+    node = render_table(NodeSettings(), "", rendered)
     hub = render_table(HubSettings, "", rendered)
     return {ADDRESS: "\n".join([INTRODUCTION, *node, "", "## hub.toml", "", *hub, ""])}
 

@@ -14,7 +14,7 @@ from hansa.core.study import select_cohort
 from hansa.data.entry_points import calling_user_code
 from hansa.data.forms import Tables
 from hansa.data.read_context import FOR_QUERY
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy import Policy
 from hansa.errors import HansaError
 from tests.analytics.separate_tables import OPTIONAL, make_tables
 
@@ -207,7 +207,7 @@ def test_policies_of_the_covering_sites_decide(monkeypatch, covering, site, rule
     get_shard = Tables.shard
 
     def get_shard_at_node(self, party):
-        policy = dataclasses.replace(SAFE_POLICY, **rules) if party == site else SAFE_POLICY
+        policy = Policy(**rules) if party == site else Policy()
         return structs.replace(get_shard(self, party), output_checker=policy.output_checker)
 
     monkeypatch.setattr(Tables, "shard", get_shard_at_node)

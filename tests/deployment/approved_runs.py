@@ -1,10 +1,8 @@
 """Runs a plan on nodes whose owners approve it."""
 
-import dataclasses
+from hansa.deployment.guard.policy import Policy
 
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
-
-POLICY = dataclasses.replace(SAFE_POLICY, protocols=("*",), learners=("*",), submitters=("*",), data=("*",))
+POLICY = Policy(protocols=("*",), learners=("*",), submitters=("*",), data=("*",))
 
 
 async def run_approved(fed, plan):

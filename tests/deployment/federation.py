@@ -77,7 +77,8 @@ DATA = "iris"
 """The dataset name that nodes bind."""
 ANYTHING = Policy(
     protocols=("*",), learners=("*",), submitters=("*",), data=("*",), aggregators=("*",), min_parties=1,
-    approval="automatic", min_key_level="toy", expressions="any", allow_shared_noise=True,
+    approval="automatic", min_key_level="toy", expressions="any", published_constructions_only=False,
+    hold_retraining=False,
 )  # fmt: skip
 PLAN = """
 name = "trial"

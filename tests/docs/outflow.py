@@ -3,7 +3,6 @@
 import contextlib
 import inspect
 import traceback
-from dataclasses import replace
 from typing import NamedTuple
 from unittest import mock
 
@@ -13,7 +12,7 @@ import hansa as hs
 from hansa.core.message import Message, decode
 from hansa.core.table.run_schema import SHAREABLE
 from hansa.deployment.guard.offers import Offers
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.store import Mailbox
@@ -31,7 +30,7 @@ from tests.deployment.federation import federation, rename_parties
 from tests.docs.planted_sites import SITES
 from tests.docs.stable_jobs import VERTICAL, locate_columns
 
-POLICY = replace(SAFE_POLICY, submitters=("*",), data=("*",), protocols=("*",), learners=("*",), min_key_level="toy")
+POLICY = Policy(submitters=("*",), data=("*",), protocols=("*",), learners=("*",), min_key_level="toy")
 PUBLISHED = ("name", "age", "diagnosis", "ferritin", "died")
 CARRIERS = (
     "core.",

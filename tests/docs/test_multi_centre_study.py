@@ -3,7 +3,6 @@
 import asyncio
 import re
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pandas as pd
@@ -12,7 +11,7 @@ import pytest
 import hansa as hs
 from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import read_steps
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.guard.policy.query_checks import count_queries
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node.review.sections import review_run
@@ -67,7 +66,7 @@ def make_settings(folder, site, per_site_output):
     rows = binding.resolve_paths(binding.read({"source": f"csv:hospitals/{site}.csv"}), folder)
 
     allowed = {"submitters": ("*",), "data": ("rows",), "protocols": ("analysis",)}
-    policy = replace(SAFE_POLICY, **allowed, per_site_output=per_site_output, approval="manual")
+    policy = Policy(**allowed, per_site_output=per_site_output, approval="manual")
     return NodeSettings({"rows": rows}, policy)
 
 

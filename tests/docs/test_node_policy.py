@@ -9,7 +9,6 @@ import pytest
 
 from docs.tools import settings_reference
 from docs.tools.replay.steps import File, read_steps
-from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.machine.effective_settings import EffectiveSettings
 from hansa.deployment.machine.settings import load_node
 from tests.docs.pages import DOCS
@@ -35,10 +34,10 @@ def test_every_example_loads(tmp_path: Path) -> None:
     assert policies[-1].disclosure.scope == "site"
 
 
-@pytest.mark.parametrize(("name", "text"), [("node", f'[policy]\ndefaults = "{LATEST_EDITION}"'), ("hub", "")])
-def test_reference_has_every_default_of_a_new_home(tmp_path, name, text):
+@pytest.mark.parametrize("name", ["node", "hub"])
+def test_reference_has_every_default_of_a_new_home(tmp_path, name):
     (page,) = settings_reference.pages().values()
-    (tmp_path / f"{name}.toml").write_text(text)
+    (tmp_path / f"{name}.toml").touch()
     defaults = re.findall(r"(?m)^(\w+) = ([^#\n]+)$", EffectiveSettings(tmp_path).to_toml())
 
     assert len(defaults) > 50

@@ -1,13 +1,10 @@
 """What the comparisons of a rehearsal with nodes share."""
 
-from dataclasses import replace
-
 import hansa as hs
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.errors import HansaError
 from tests.deployment.federation import ANYTHING
 
-POLICY = replace(ANYTHING, min_rows=SAFE_POLICY.min_rows, disclosure=SAFE_POLICY.disclosure, expressions="any")
+POLICY = ANYTHING
 
 
 def rehearse(folder, plan):

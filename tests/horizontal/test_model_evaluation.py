@@ -1,15 +1,12 @@
 """The protocol that scores a finished model, and what a node's policy makes of it."""
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 from scipy.special import softmax
 from sklearn.metrics import accuracy_score, roc_auc_score
 
 import hansa as hs
-from hansa.deployment.guard.policy import RunRequest, list_obstacles
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy import Policy, RunRequest, list_obstacles
 from hansa.horizontal.model_evaluation import ModelEvaluation, digest_weights
 
 LEARNER = hs.learners.Softmax()
@@ -62,7 +59,7 @@ def test_sites_score_no_other_model_than_the_pinned_one(data, trained):
 def test_only_an_informed_owner_can_admit_a_model_file_at_one_site(policy, settings, expected):
     protocol = ModelEvaluation(**{"weights": "0" * 64, "site": "north", **settings})
     plan = hs.Plan(protocol, LEARNER, inputs={"model": "sha256:" + "1" * 64})
-    allowed = replace(SAFE_POLICY, submitters=("ada",), data=("rows",), protocols=("*",), learners=("*",), **policy)
+    allowed = Policy(submitters=("ada",), data=("rows",), protocols=("*",), learners=("*",), **policy)
 
     obstacles = list_obstacles(allowed, plan, RunRequest("r", plan.digest, "ada", "rows", ("north",)))
     assert {obstacle.setting for obstacle in obstacles} == expected

@@ -221,7 +221,7 @@ def _load_settings(file: Path | None) -> NodeSettings:
     except ConfigError as error:
         raise ConfigError(f"[simulation] node: {file}: {error}") from None
 
-    settings = parse(NodeSettings, text, file or Path("node.toml"), will_join=True)
+    settings = parse(NodeSettings, text, file or Path("node.toml"))
     policy = settings.policy
     if not policy.rules:
         datasets = policy.data or tuple(settings.data) or (ANY,)

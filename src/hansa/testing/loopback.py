@@ -79,6 +79,9 @@ _PERMISSIVE_POLICY: Final = Policy(
     approval="automatic",
     expressions="any",
     min_key_level="toy",
+    published_constructions_only=False,
+    check_every_delta=False,
+    hold_retraining=False,
 )
 
 

@@ -8,7 +8,6 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Cox, MetaAnalysis, MixedModel, Regression, Survival
-from hansa.core.disclosure.rules import NEW_NODE_RULES
 from hansa.errors import RunError
 from tests.analytics.r_oracle import run_r
 from tests.analytics.simulation import ask as ask_unchecked
@@ -16,7 +15,7 @@ from tests.generated.disclosure.hospitals import POLICY, simulate_at_nodes
 
 pytestmark = pytest.mark.slow
 
-NEW_NODE = dataclasses.replace(POLICY, min_rows=5, profile="checked", per_site_output=True, disclosure=NEW_NODE_RULES)
+NEW_NODE = dataclasses.replace(POLICY, min_rows=5, profile="checked", per_site_output=True)
 LOGISTIC = Regression(formula="died ~ arm + age", family="logistic")
 POOL = """
 library(survival)

@@ -21,7 +21,6 @@ NODE = """
 source = "csv:rows.csv"
 
 [policy]
-defaults = "0.6"
 submitters = ["ada"]
 data = ["rows"]
 protocols = ["analysis"]

@@ -23,11 +23,10 @@ from hansa.core.disclosure import Cells, Criteria
 from hansa.errors import HansaError
 from tests.generated.disclosure.hospitals import POLICY, SITES, simulate_at_nodes
 
-CHECKED = replace(POLICY, min_rows=5, profile="checked", edition="0.6")
+CHECKED = replace(POLICY, min_rows=5, profile="checked")
 TRUSTED = replace(CHECKED, profile="trusted")
 HIDING = replace(CHECKED, disclosure=replace(CHECKED.disclosure, hide_empty_cells=True))
 WITH_IMPLIED_COUNTS = replace(CHECKED, disclosure=replace(CHECKED.disclosure, check_implied_counts=True))
-OLDER_OPT_OUT = replace(WITH_IMPLIED_COUNTS, edition="0.5")
 
 CURVES = Survival(time="days", event="flag", by="arm", grid=(0, 100, 200), horizon=200)
 
@@ -93,7 +92,7 @@ def test_numeric_flag_of_one_arm_has_its_means():
 )
 def test_nobody_looks_like_one_person(query):
     assert str(ask(query, 0)) == str(ask(query, 1))
-    assert str(ask(query, 0, OLDER_OPT_OUT)) != str(ask(query, 1, OLDER_OPT_OUT))
+    assert str(ask(query, 0, TRUSTED)) != str(ask(query, 1, TRUSTED))
 
 
 @pytest.mark.slow
@@ -121,9 +120,9 @@ def test_only_a_table_that_is_shown_whole_differs_from_hiding_all_zeros():
     [
         ([CHECKED], True, False),
         ([WITH_IMPLIED_COUNTS], True, False),
-        ([CHECKED, TRUSTED, OLDER_OPT_OUT], True, False),
+        ([CHECKED, TRUSTED], True, False),
         ([CHECKED, HIDING], True, True),
-        ([TRUSTED, OLDER_OPT_OUT], False, False),
+        ([TRUSTED], False, False),
     ],
 )
 def test_strictest_site_decides(policies, hides_outer, hides_inner):

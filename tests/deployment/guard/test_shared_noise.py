@@ -13,7 +13,6 @@ from hansa.aggregation.dp.shared_sum import SharedSum
 from hansa.core.party import broadcast
 from hansa.core.tensor import Tensor
 from hansa.deployment.guard.policy import Policy, RunRequest, list_obstacles
-from hansa.deployment.guard.policy.defaults import EDITIONS
 from hansa.errors import QuorumNotReached
 from hansa.horizontal import TrainTask
 from hansa.horizontal.engine import server, shared_steps
@@ -174,9 +173,8 @@ def test_hub_cannot_get_a_step_twice_however_it_ends_the_round(tmp_path, monkeyp
     assert len(totals) == expected
 
 
-def list_refusals(edition, **settings):
-    values = {name: value for name, value in EDITIONS[edition].items() if name != "disclosure"}
-    policy = Policy(protocols=("*",), learners=("*",), submitters=("*",), data=("*",), **(values | settings))
+def list_refusals(**settings):
+    policy = Policy(protocols=("*",), learners=("*",), submitters=("*",), data=("*",), **settings)
     plan = make_plan()
     request = RunRequest("r1", plan.digest, "ada", DATA, ("a", "b", "c"))
     return [obstacle.setting for obstacle in list_obstacles(policy, plan, request)]
@@ -185,14 +183,11 @@ def list_refusals(edition, **settings):
 PEERS = {"b": "b" * 32, "c": "c" * 32}
 
 
-@pytest.mark.parametrize("edition", [edition for edition in EDITIONS if edition < "0.8"])
-def test_existing_home_admits_shared_noise_only_after_its_owner_agrees(edition):
-    budget = {"max_epsilon": {DATA: 8.0}, "peers": PEERS}
-    assert list_refusals(edition, **budget) == ["allow_shared_noise"]
-    assert list_refusals(edition, **budget, allow_shared_noise=True) == []
+def test_owner_can_refuse_shared_noise():
+    assert list_refusals(max_epsilon={DATA: 8.0}, peers=PEERS, allow_shared_noise=False) == ["allow_shared_noise"]
 
 
 def test_new_home_counts_shared_noise_towards_a_budget_only_among_named_peers():
-    assert list_refusals("0.8") == []
-    assert list_refusals("0.8", max_epsilon={DATA: 8.0}) == ["trust_hub"]
-    assert list_refusals("0.8", max_epsilon={DATA: 8.0}, peers=PEERS) == []
+    assert list_refusals() == []
+    assert list_refusals(max_epsilon={DATA: 8.0}) == ["trust_hub"]
+    assert list_refusals(max_epsilon={DATA: 8.0}, peers=PEERS) == []

@@ -17,7 +17,6 @@ from hansa.core.patterns.progress import decode_progress
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.catalogue.codebook_draft import draft_codebook
 from hansa.deployment.identity.credentials import Credentials
-from hansa.deployment.machine.settings import load_node
 from hansa.deployment.node.review.sections import review_run
 from hansa.deployment.outputs import fetching
 from hansa.deployment.wire import api, events
@@ -63,17 +62,12 @@ async def get_last_metrics(fed: Federation, run: str) -> dict[str, float]:
     return dict(decode_progress((await fed.events(run, "round"))[-1].progress).metrics)
 
 
-@pytest.mark.parametrize(
-    ("edition", "share", "is_named"),
-    [("0.3", None, False), ("0.3", ("columns", "categories", "classes"), True), ("0.4", None, True)],
-)
-def test_upgraded_node_names_no_level_unasked(edition, share, is_named, tmp_path: Path) -> None:
-    (tmp_path / "node.toml").write_text(f'[policy]\ndefaults = "{edition}"\n', encoding="utf-8")
-    policy = replace(ANYTHING, edition=load_node(tmp_path / "node.toml").policy.edition)
+@pytest.mark.parametrize(("share", "is_named"), [(("columns",), False), (None, True)])
+def test_node_names_its_levels_unless_it_shares_only_columns(share, is_named, tmp_path: Path) -> None:
     bindings = {site: bind(tmp_path / f"{site}.csv", ("icu", "surgery"), share=share) for site in ("north", "south")}
 
     async def scenario() -> None:
-        async with start_sites(tmp_path, bindings, policy=policy) as fed:
+        async with start_sites(tmp_path, bindings) as fed:
             await fetch_run(fed, await complete(fed, await fed.submit(SHORT)), tmp_path / "fetched")
 
     drive(scenario())

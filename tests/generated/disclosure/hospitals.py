@@ -16,7 +16,6 @@ import hansa as hs
 from hansa.analytics import Analysis
 from hansa.data.forms import Tables
 from hansa.deployment.guard.policy import Policy, RunRequest, check
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.errors import HansaError
 
 MIN_ROWS = 10
@@ -31,15 +30,7 @@ PLANTED_SECRETS = (
     {"cd4": 1391.0, "hiv": "no", "positive": 0, "days": 587.0, "died": 1},
 )
 ANY = ("*",)
-
-
-def make_policy():
-    """Return a policy that allows any query, under the disclosure rules of a new node."""
-    policy = Policy(protocols=ANY, submitters=ANY, data=ANY, min_rows=MIN_ROWS)
-    return dataclasses.replace(policy, disclosure=SAFE_POLICY.disclosure)
-
-
-POLICY = make_policy()
+POLICY = Policy(protocols=ANY, submitters=ANY, data=ANY, min_rows=MIN_ROWS)
 
 
 def draw_patients(site, world):

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy import Policy
 from hansa.horizontal.engine.packed_totals import Packing
 from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.proposals.messages import ProposalTask, Totals
@@ -57,7 +57,7 @@ def make_hospitals(blank=np.nan):
     return hs.data.from_parties(hospitals, missing="keep")
 
 
-def run_on_nodes(folder, monkeypatch, data, settings="", min_rows=SAFE_POLICY.min_rows):
+def run_on_nodes(folder, monkeypatch, data, settings="", min_rows=Policy.min_rows):
     """Return the model, each task of the training with its sum, and the sums of the evaluation."""
     sums = []
     score_totals = []
@@ -74,7 +74,7 @@ def run_on_nodes(folder, monkeypatch, data, settings="", min_rows=SAFE_POLICY.mi
         return score_totals[-1]
 
     async def run():
-        policy = replace(ANYTHING, min_rows=min_rows, disclosure=SAFE_POLICY.disclosure)
+        policy = replace(ANYTHING, min_rows=min_rows)
         async with federation(folder, data, policy=policy) as fed:
             return await fed.run(PLAN.format(settings=settings))
 
@@ -105,7 +105,7 @@ def find_smallest_band_of_scores(score_totals):
     return sizes[sizes > 0].min()
 
 
-@pytest.mark.parametrize("min_rows", [SAFE_POLICY.min_rows, 25])
+@pytest.mark.parametrize("min_rows", [Policy.min_rows, 25])
 def test_every_total_covers_enough_people(tmp_path, monkeypatch, min_rows):
     data = make_hospitals()
     model, sums, score_totals = run_on_nodes(tmp_path, monkeypatch, data, min_rows=min_rows)
@@ -124,7 +124,7 @@ def test_every_total_covers_enough_people(tmp_path, monkeypatch, min_rows):
     assert not any(members[1:].tobytes() in without_her for members in cells if members[0])
 
 
-@pytest.mark.parametrize("min_rows", [SAFE_POLICY.min_rows, 25])
+@pytest.mark.parametrize("min_rows", [Policy.min_rows, 25])
 def test_an_evaluation_keeps_her_in_a_band(tmp_path, monkeypatch, min_rows):
     score_totals = []
     unpack = Packing.unpack
@@ -134,7 +134,7 @@ def test_an_evaluation_keeps_her_in_a_band(tmp_path, monkeypatch, min_rows):
         return score_totals[-1]
 
     async def run():
-        policy = replace(ANYTHING, min_rows=min_rows, disclosure=SAFE_POLICY.disclosure)
+        policy = replace(ANYTHING, min_rows=min_rows)
         async with federation(tmp_path, make_hospitals(blank=0.0), policy=policy) as fed:
             view = await fed.end(await fed.submit(EVALUATION))
             assert view.status == "completed", view.cause
@@ -158,7 +158,7 @@ def test_a_site_that_evaluates_alone_keeps_her_in_a_band(tmp_path, monkeypatch):
 
     async def run():
         plan = EVALUATION.replace("secure_sum", "mean").replace('rows = "all"', 'rows = "all", site = "north"')
-        policy = replace(ANYTHING, min_rows=SAFE_POLICY.min_rows, disclosure=SAFE_POLICY.disclosure)
+        policy = ANYTHING
         async with federation(tmp_path, make_hospitals(blank=0.0), policy=policy) as fed:
             view = await fed.end(await fed.submit(plan))
             assert view.status == "completed", view.cause

@@ -9,14 +9,14 @@ import pytest
 import hansa as hs
 from hansa import plan as plans
 from hansa.analytics import Analysis, Contingency, GroupComparison, Histogram, Quantiles, Regression, Statistics
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
+from hansa.deployment.guard.policy import Policy
 from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import ANY, simulate_at_nodes
 from tests.generated.disclosure.real_nodes import read_answer, start_hospitals
 
 pytestmark = pytest.mark.slow
 
-DEFAULT_POLICY = dataclasses.replace(SAFE_POLICY, protocols=("analysis",), submitters=ANY, data=ANY)
+DEFAULT_POLICY = Policy(protocols=("analysis",), submitters=ANY, data=ANY)
 """The policy of a new node whose owner only allows queries."""
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
 COLUMNS = {0: "age", 1: "sex", 3: "pressure", 7: "heart_rate", 8: "angina", 9: "depression", 13: "diagnosis"}

@@ -27,7 +27,6 @@ _NODE = """
 source = "csv:rows.csv"
 
 [policy]
-defaults = "{edition}"
 submitters = ["ada"]
 data = ["rows"]
 protocols = ["analysis"]
@@ -64,7 +63,7 @@ def run_study(case):
     plan = hs.Plan(Analysis(query=case.make_query()), aggregation=hs.secure_sum(), defaults=EDITION)
     with tempfile.TemporaryDirectory() as folder:
         node = Path(folder, "node.toml")
-        node.write_text(_NODE.format(edition=EDITION, per_site_output=str(case.design == "meta").lower()))
+        node.write_text(_NODE.format(per_site_output=str(case.design == "meta").lower()))
         checked = hs.simulate(plan, data, node=str(node), progress=False)
 
     exact = hs.simulate(hs.Plan(Analysis(query=case.make_query(), min_rows=1)), data, progress=False)

@@ -18,7 +18,6 @@ import pytest
 import hansa as hs
 from hansa.core.patterns.progress import decode_progress
 from hansa.core.protocol import OBSERVER
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire import api
@@ -91,7 +90,7 @@ class TracedWorkers:
 def make_node_settings(folder, node, is_protected):
     policy = ANYTHING
     if is_protected:
-        policy = dataclasses.replace(ANYTHING, min_rows=3, disclosure=SAFE_POLICY.disclosure)
+        policy = dataclasses.replace(ANYTHING, min_rows=3)
 
     bindings = {name: binding.read(table) for name, table in recipes.get_bindings(folder, node).items()}
     return NodeSettings(data=bindings, policy=policy)

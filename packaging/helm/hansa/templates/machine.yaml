@@ -114,7 +114,10 @@ spec:
             - |
               umask 077
               mkdir -p {{ $home }}
+              rm -f {{ $home }}/{{ $file }}
               cat /etc/hansa/settings/{{ $file }} >{{ $home }}/{{ $file }}
+              # The next pod replaces this copy, so an upgrade must not count on what it writes there.
+              chmod u-w {{ $home }}/{{ $file }}
               {{- if $gateway }}
               [ -e {{ $home }}/identity ] || hansa join "/etc/hansa/invitation/token-${HOSTNAME##*-}" --home {{ $home }}
               {{- else if not $hub }}

@@ -12,7 +12,6 @@ from hansa.config.connection_strings import redact
 from hansa.config.docstrings import parse_descriptions
 from hansa.config.toml import inline
 from hansa.core.disclosure import DisclosureRules
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.deployment.guard.policy.profiles import describe_promise
 from hansa.deployment.guard.policy.table import Policy, is_listed, list_declarations
 from hansa.deployment.machine.settings import NodeSettings
@@ -21,7 +20,7 @@ from hansa.presentation.templating import render
 
 def render_settings(settings: NodeSettings) -> Markup:
     """Render a node's datasets, the settings that its owner has chosen, its rules, and folded all other settings."""
-    defaults = set(_list_settings(SAFE_POLICY))
+    defaults = set(_list_settings(Policy()))
     rows = list(_list_settings(settings.policy))
     chosen = [row for row in rows if row not in defaults or row[0] in ("approval", "min_rows")]
 

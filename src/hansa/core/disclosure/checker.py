@@ -46,7 +46,7 @@ from hansa.core.disclosure.outline import (
     is_allowed_column,
     outline_round,
 )
-from hansa.core.disclosure.rules import MIN_ROWS_ONLY, NEW_NODE_RULES, Criteria, DisclosureRules
+from hansa.core.disclosure.rules import MIN_ROWS_ONLY, Criteria, DisclosureRules
 from hansa.core.disclosure.study_supports import Sites
 from hansa.core.disclosure.supports import CohortRows, DisclosureError, RowSource, Source, Subset, Sums, Support
 from hansa.core.disclosure.tallies import count_people
@@ -126,13 +126,11 @@ class OutputChecker:
         min_rows: the minimum number of rows behind a released number.
         rules: the further rules.
         check_inference: whether to withhold, beyond small cells, the numbers from which a few people's values can be
-            inferred, such as adjacent steps of a survival curve, or a cohort that leaves out one person.
+            inferred, such as adjacent steps of a survival curve, or a cohort that leaves out one person. An empty cohort,
+            level or bin is then suppressed like a small one.
         min_parties: the minimum number of sites that must add to a secure sum over a plan's cohort or variables.
         allows_per_site_output: whether a result may show this site's share on its own.
         allows_site_terms: whether a model may adjust for site even so. The server then sees that share, and hides it.
-        hides_empty_totals: whether an empty cohort, level or bin is suppressed like a small one. It needs
-            ``check_inference``, and is always on if the rules lack ``check_implied_counts``. The rule ``hide_empty_cells``
-            goes further, and hides every empty cell of :class:`Criteria`.
     """
 
     min_rows: int
@@ -141,7 +139,6 @@ class OutputChecker:
     min_parties: int = field(default=1, kw_only=True)
     allows_per_site_output: bool = field(default=False, kw_only=True)
     allows_site_terms: bool = field(default=False, kw_only=True)
-    hides_empty_totals: bool = field(default=False, kw_only=True)
 
     def for_plan(self, min_rows: int) -> OutputChecker:
         """Return the checker for a plan whose own threshold is ``min_rows``, which may be the stricter one."""
@@ -168,11 +165,10 @@ class OutputChecker:
     def criteria(self) -> Criteria:
         """The criteria that this site asks for."""
         # An empty cohort, level or bin must look like one of a single person, or a query could test who is in the data.
-        hides_empty_totals = self.check_inference and (self.hides_empty_totals or not self.rules.check_implied_counts)
         return Criteria(
             min_rows=self.min_rows,
             check_inference=self.check_inference,
-            hide_empty_cells=self.rules.hide_empty_cells or hides_empty_totals,
+            hide_empty_cells=self.rules.hide_empty_cells or self.check_inference,
             hide_inner_zeros=self.rules.hide_empty_cells,
             check_complements=self.rules.check_complements,
             check_dominance=self.rules.check_dominance,
@@ -362,7 +358,7 @@ class OutputChecker:
                     )
 
 
-NEW_NODE_CHECKER: Final = OutputChecker(5, NEW_NODE_RULES, min_parties=2, allows_site_terms=True)
+NEW_NODE_CHECKER: Final = OutputChecker(5, DisclosureRules(), min_parties=2, allows_site_terms=True)
 """The checker of a node whose owner has not changed its policy."""
 
 

@@ -40,7 +40,7 @@ class DisclosureRules:
         min_site_rows: a site with fewer rows, before any filter, adds nothing to an exact query that could set it apart;
             0 for no limit.
 
-            With the defaults of edition 0.6, such a site adds its rows to a secure sum, unless the analysis has lines,
+            By default, such a site still adds its rows to a secure sum, unless the analysis has lines,
             terms or a random intercept per site, in which case its people are only counted. Small sites that add their rows
             count towards ``min_parties`` as one for every ``min_rows`` of their people.
             With ``check_implied_counts`` or ``scope = "site"``, it never adds them.
@@ -51,9 +51,9 @@ class DisclosureRules:
             from one column; 0 for no limit.
         max_levels: the largest number of levels of a categorical column; 0 for no limit.
         max_levels_per_row: the largest number of levels or bins per row; 0 for no limit.
-        hide_empty_cells: whether an empty cell always looks like a small one. It is false from edition 0.6 on. A table
-            without a small cell then shows a zero whose row and column each have ``min_rows`` rows, such as an event that
-            only one arm has. Under ``"trusted"`` or an earlier edition, such a table shows any zero, so a query can test
+        hide_empty_cells: whether an empty cell always looks like a small one. If not, a table
+            without a small cell shows a zero whose row and column each have ``min_rows`` rows, such as an event that
+            only one arm has. Under ``"trusted"``, such a table shows any zero, so a query can test
             whether any row has a given value.
         check_complements: whether the owner is asked if a query's levels or groups make it differ from an earlier one in a
             few people. A second cluster or frequent value is then also suppressed beside a small one.
@@ -111,7 +111,6 @@ class DisclosureRules:
             pair of covariates then rounds a whole model, and a few missing values can hide a variable of a Table 1.
             A site below ``min_site_rows`` also stays out of secure sums, and a model is refused instead of leaving out a
             person with an extreme value.
-            It is false from edition 0.6 on.
 
     Raises:
         ConfigError: a limit is negative or not finite.
@@ -120,13 +119,13 @@ class DisclosureRules:
     scope: Literal["pooled", "site"] = setting("pooled", comes_later_in("site", "pooled"))
     min_site_rows: int = setting(5, is_lower, risk="this site answers queries even if it has very few rows")
     max_parameters_per_row: float = setting(
-        0.1, raises_limit, risk="a fitted model may have enough parameters to reveal rows"
+        0.33, raises_limit, risk="a fitted model may have enough parameters to reveal rows"
     )
     max_levels: int = setting(40, raises_limit, risk="a query may group by a column that identifies rows")
     max_levels_per_row: float = setting(
         0.33, raises_limit, risk="a query may have almost as many levels or bins as rows"
     )
-    hide_empty_cells: bool = setting(True, is_lower)
+    hide_empty_cells: bool = setting(False, is_lower)
     check_complements: bool = setting(
         True, is_lower, risk="a query may leave out a few rows, which a total then reveals"
     )
@@ -134,7 +133,7 @@ class DisclosureRules:
     check_training: bool = setting(True, is_lower, risk="test metrics and boosting histograms leave unchecked")
     require_declarations: bool = setting(True, is_lower, risk="a query of another package may leave unchecked")
     columns: tuple[str, ...] = setting((), lifts_restriction)
-    check_implied_counts: bool = setting(True, is_lower)
+    check_implied_counts: bool = setting(False, is_lower)
 
     def __post_init__(self) -> None:
         for name in ("min_site_rows", "max_parameters_per_row", "max_levels", "max_levels_per_row"):
@@ -143,53 +142,38 @@ class DisclosureRules:
                 raise ConfigError(f"{name} must be 0 (no limit) or more, not {limit:g}")
 
 
-NEW_NODE_RULES: Final = DisclosureRules(max_parameters_per_row=0.33, hide_empty_cells=False, check_implied_counts=False)
-"""The rules of a new node. The check of leverage lets it allow larger models than a node of 0.4.0, which keeps its limit."""
-
 MIN_ROWS_ONLY: Final = DisclosureRules(
     min_site_rows=0,
     max_parameters_per_row=0.0,
     max_levels=0,
     max_levels_per_row=0.0,
-    hide_empty_cells=False,
     check_complements=False,
     check_dominance=False,
     check_training=False,
     require_declarations=False,
 )
-"""The rules that add nothing to ``min_rows``. They are the default of a node that joined with release 0.3.0 or earlier."""
+"""The rules that add nothing to ``min_rows``."""
 
 _BEYOND_COUNTS: Final = (
     "max_parameters_per_row",
     "max_levels",
     "max_levels_per_row",
-    "hide_empty_cells",
     "check_complements",
     "check_dominance",
 )
-"""The rules that protect more than small counts."""
+"""The rules that are on by default, and protect more than small counts."""
 
 
 def apply_profile(profile: str, rules: DisclosureRules) -> DisclosureRules:
     """Return the rules that hold under a profile, given the policy's ``disclosure`` table.
 
-    The ``node.toml`` that 0.4.0 wrote lists every rule with its default. So ``"trusted"`` lifts the rules that have their default, and
-    keeps a limit that the owner has changed.
+    ``"trusted"`` lifts the rules that have their default, and keeps a limit that the owner has changed.
     """
-    if not profile:
-        return rules
-    if rules is MIN_ROWS_ONLY:  # the policy has no such table
-        rules = DisclosureRules()
     if profile != "trusted":
         return rules
 
-    unchanged = [
-        name
-        for name in _BEYOND_COUNTS
-        if getattr(rules, name) in (getattr(DisclosureRules(), name), getattr(NEW_NODE_RULES, name))
-    ]
-    if not rules.check_implied_counts:  # in such an edition, only the owner can have asked to hide empty cells
-        unchanged.remove("hide_empty_cells")
+    defaults = DisclosureRules()
+    unchanged = [name for name in _BEYOND_COUNTS if getattr(rules, name) == getattr(defaults, name)]
     return replace(rules, **{name: getattr(MIN_ROWS_ONLY, name) for name in unchanged})
 
 

@@ -60,6 +60,7 @@ from hansa.deployment.process.signals import Ending, run_until_signal
 from hansa.deployment.process.tcp_proxy import Relay
 from hansa.deployment.worker.process import Workers
 from hansa.errors import ConfigError, Unavailable
+from hansa.migrations.home.settings import migrate_hub_file
 from hansa.monitoring.app import PATHS
 from hansa.monitoring.spans import AddSpan
 
@@ -279,6 +280,7 @@ class _HubDaemon:
 
         if upgrade_home(self.home, time.time()):
             self.log.info("home upgraded from Hansa 0.1.0")
+        migrate_hub_file(self.home, self.log)
 
         workers = Workers(
             environment=make_worker_environment(self.home),

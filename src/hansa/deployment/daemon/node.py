@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
@@ -17,7 +18,6 @@ from typing import Any, Final, final
 
 from hansa.config.checkpoints.lookup import make_worker_environment
 from hansa.config.toml import read_toml_text
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.platforms import require_posix
 from hansa.core.services import Service
 from hansa.core.site import EXCHANGE_FOLDER
@@ -36,7 +36,7 @@ from hansa.deployment.daemon.lifecycle import (
 )
 from hansa.deployment.guard.policy import describe_unbound, find_empty_allowlists
 from hansa.deployment.identity.coordinator_names import is_coordinator_name
-from hansa.deployment.identity.credentials import has_identity, read_defaults_edition
+from hansa.deployment.identity.credentials import has_identity
 from hansa.deployment.identity.files import private_folder, write_private
 from hansa.deployment.machine.disk_usage import account_periodically
 from hansa.deployment.machine.gateway_settings import GatewaySettings
@@ -158,11 +158,9 @@ def gateway_settings(home: Path, listen: str = "") -> NodeSettings:
 
 
 def _is_unedited(file: Path) -> bool:
-    """Return whether a file is still as a node got it when it joined, perhaps under an earlier edition of the defaults."""
-    latest_line = f'defaults = "{LATEST_EDITION}"'
-    joined_line = f'defaults = "{read_defaults_edition(file.parent)}"'
-    text = file.read_bytes().replace(joined_line.encode(), latest_line.encode())
-    return text.decode(errors="replace") in (template_node(), add_gpu_offer(template_node()))
+    """Return whether a file is still as a node got it when it joined. A line ``defaults`` has no effect, so it is no edit."""
+    text = re.sub(r"(?m)^defaults = .*\n", "", file.read_bytes().decode(errors="replace"))
+    return text in (template_node(), add_gpu_offer(template_node()))
 
 
 def _add_gateway_tables(file: Path, text: str, address: Address | None) -> None:

@@ -39,7 +39,6 @@ from hansa.deployment.wire.worker_messages import DataUse, Described, Measured
 from hansa.deployment.worker.data import output_checks
 from hansa.deployment.worker.data.binding import (
     COMPARISON,
-    DECLARED_LEVELS_ONLY,
     DECLARED_ONLY,
     ENCODING_ONLY,
     PARTY,
@@ -199,8 +198,6 @@ class DataReviewer:
         binding[ENCODING_ONLY] = not follows_plan_source(policy)
         binding |= make_signature_entries(self._home, offer.run, offer.inputs)
         binding |= output_checks.make_entries(policy.output_checker)
-        if settings.data[offer.data].share is None and not policy.shares_by_default:
-            binding[DECLARED_LEVELS_ONLY] = True
 
         # The columns keep the order of the first review, also if a release without data versions made that.
         columns = described.data_use.columns if described.data_use else ()

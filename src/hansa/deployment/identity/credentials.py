@@ -6,8 +6,7 @@
         authority.pem           the CA certificate
         tls.pem                 the TLS key and certificate, in one file so that they are replaced atomically
         sealing.pem             the long-term sealing keys
-        hub.json                the hub's addresses, the serial number of the party's invitation, and the edition of a
-                                node's policy defaults
+        hub.json                the hub's addresses, and the serial number of the party's invitation
         pins.json               the pinned keys of its peers
 
 The files have mode 0600 and the folder 0700.
@@ -21,12 +20,11 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final, final
+from typing import Any, Final, final
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.platforms import retry_while_in_use
 from hansa.deployment.identity.certificates import BACKDATE, Certificate, read_anchor, read_undated
 from hansa.deployment.identity.files import naming_files, private_folder, read_private, write_private
@@ -47,12 +45,8 @@ _HUB_FILE = "hub.json"
 _PINS_FILE = "pins.json"
 HOME_FORMAT: Final = "hansa.home/1"
 """The content of ``identity/format``: the version of a home's layout, and of its JSON and text files."""
-NODE_HOME_FORMAT: Final = "hansa.home/2"
-"""The format of a home with an edition of the policy's defaults. Earlier releases would ignore those, so they reject it."""
-_FIRST_DEFAULTS: Final = "0.3"
-_STRICTEST_DEFAULTS: Final = "0.4"
-_RECORDED_DEFAULTS: Final = ("", "0.4", "0.5", "0.6", "0.7", "0.8")
-"""The editions that ``hub.json`` may name."""
+NODE_HOME_FORMAT: Final = "hansa.home/3"
+"""The format of a node's home. Its ``node.toml`` has the defaults of ``Policy`` for all that it omits."""
 _RENEW_AT: Final = 2 / 3
 """The share of its lifetime after which a certificate is renewed."""
 
@@ -148,13 +142,13 @@ class Credentials:
             invitation=invitation,
         )
         is_node = certificate.identity.kind == "node"
-        hub = _Hub(credentials.addresses, invitation, LATEST_EDITION if is_node else "")
+        home_format = NODE_HOME_FORMAT if is_node else HOME_FORMAT
         contents = {
-            MARKER_FILE: _make_marker(hub),
+            MARKER_FILE: f"{home_format}\n".encode(),
             _AUTHORITY_FILE: authority_pem,
             _TLS_FILE: key_pem + certificate.pem,
             _SEALING_FILE: sealing.pem,
-            _HUB_FILE: msgspec.json.encode(hub),
+            _HUB_FILE: msgspec.json.encode(_Hub(credentials.addresses, invitation)),
         }
         if has_identity(home):
             raise IdentityError(f"{home} already has an identity; use another home, or move {home / _FOLDER} away")
@@ -193,7 +187,7 @@ class Credentials:
         sealing_pem = read_private(folder / _SEALING_FILE)
         with naming_files(folder / _SEALING_FILE):
             sealing = SealingKeys.from_pem(sealing_pem)
-        hub = _read_hub(home)
+        hub = read_hub_file(home, _Hub)
 
         with naming_files(folder / _TLS_FILE, folder / _AUTHORITY_FILE):
             certificates = b"".join(block for label, block in pem_blocks(tls) if label == "CERTIFICATE")
@@ -268,7 +262,7 @@ class Credentials:
         Raises:
             StoreError: the write failed; nothing was changed.
         """
-        hub = _Hub(self.addresses, invitation, _read_hub(self.home).defaults)
+        hub = read_hub_file(self.home, dict[str, Any]) | {"addresses": self.addresses, "invitation": invitation}
         write_private(self.home / _FOLDER / _HUB_FILE, msgspec.json.encode(hub), replace=True)
         return replace(self, invitation=invitation)
 
@@ -279,60 +273,39 @@ def has_identity(home: Path) -> bool:
 
 
 def mark_home(home: Path) -> None:
-    """Write the format marker into a home that a release before 0.3.0 created, or that comes from a backup."""
+    """Write the first version's marker into a home that has none, which says the same as none."""
     if not (home / _FOLDER / MARKER_FILE).exists():
-        write_private(home / _FOLDER / MARKER_FILE, _make_marker(_read_hub(home)), replace=True)
+        write_home_format(home, HOME_FORMAT)
 
 
-def read_defaults_edition(home: Path) -> str:
-    """Return the edition of the policy's defaults with which a node joined; the first for a folder that is no home.
-
-    The edition is in ``hub.json``, because no node starts without that file, and so losing it cannot weaken a policy.
-
-    Raises:
-        IdentityError, StoreError: that file cannot be read.
-    """
-    if not has_identity(home):
-        return _FIRST_DEFAULTS
-    return _read_hub(home).defaults or _FIRST_DEFAULTS
+def read_home_format(home: Path) -> str:
+    """Return the format marker of a home."""
+    return read_folder_format(home / _FOLDER) or HOME_FORMAT
 
 
-class _Hub(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The content of ``hub.json``.
+def write_home_format(home: Path, home_format: str) -> None:
+    """Replace the format marker of a home."""
+    write_private(home / _FOLDER / MARKER_FILE, f"{home_format}\n".encode(), replace=True)
 
-    Args:
-        addresses, invitation: as in :class:`Credentials`.
-        defaults: the edition of the policy's defaults; empty unless this is a node that joined with 0.4.0 or later.
-    """
+
+class _Hub(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The content of ``hub.json``, with the fields of :class:`Credentials`."""
 
     addresses: tuple[str, ...]
     invitation: str = ""
-    defaults: str = ""
 
 
-def _read_hub(home: Path) -> _Hub:
-    """Read ``hub.json``. Owners edit it when the hub moves, so the format marker stands in for a deleted edition."""
+def read_hub_file[T](home: Path, kind: type[T]) -> T:
+    """Read ``hub.json`` as the type ``kind``.
+
+    Raises:
+        IdentityError, StoreError: the file is missing or damaged.
+    """
     file = home / _FOLDER / _HUB_FILE
     try:
-        hub = msgspec.json.decode(read_private(file), type=_Hub)
+        return msgspec.json.decode(read_private(file), type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise StoreError(f"{file} is damaged ({error}); restore it from its backup") from None
-
-    if hub.defaults not in _RECORDED_DEFAULTS:
-        raise StoreError(
-            f"{file} names the unknown edition {hub.defaults[:20]!r} of the defaults; upgrade Hansa if this node joined"
-            " with a newer release, or else restore the file from its backup"
-        )
-
-    if not hub.defaults and read_folder_format(home / _FOLDER) == NODE_HOME_FORMAT:
-        return msgspec.structs.replace(hub, defaults=_STRICTEST_DEFAULTS)
-    return hub
-
-
-def _make_marker(hub: _Hub) -> bytes:
-    """Return the content of ``identity/format``: the oldest format that can hold this ``hub.json``."""
-    home_format = NODE_HOME_FORMAT if hub.defaults else HOME_FORMAT
-    return f"{home_format}\n".encode()
 
 
 def _require_matching_keys(certificate: Certificate, tls_key_pem: bytes, sealing: SealingKeys) -> None:

@@ -18,7 +18,6 @@ from hansa.config.connection_strings import redact
 from hansa.config.source_strings import Source
 from hansa.config.toml import inline, read_toml_text
 from hansa.data.site.binding import Binding
-from hansa.deployment.guard.policy.table import Policy
 from hansa.deployment.machine.settings import find_overrides, load_hub, load_node, read_tables
 from hansa.deployment.process.address import Address, TunnelUrl
 from hansa.errors import ConfigError, hide_url_secrets
@@ -49,7 +48,8 @@ class EffectiveSettings:
 
         settings = load_hub(self.file) if is_hub else load_node(self.file)
         self.origins = find_overrides(type(settings), self.file)
-        self._document = self._make_table(settings, read_tables(read_toml_text(self.file)), "")
+        written = read_tables(type(settings), read_toml_text(self.file), self.file)
+        self._document = self._make_table(settings, written, "")
 
     @property
     def values(self) -> dict[str, Any]:
@@ -69,9 +69,6 @@ class EffectiveSettings:
 
         values: dict[str, Any] = {}
         tables: dict[str, Any] = {}
-        if isinstance(settings, Policy):
-            values["defaults"] = self._make_item(settings.edition, "policy.defaults", "defaults" in written)
-
         for field in schema.list_setting_fields(kind):
             name = field.name
             path = prefix + name

@@ -20,17 +20,14 @@ from urllib.parse import urlsplit
 from hansa.config import schema
 from hansa.config.programs import Program
 from hansa.config.toml import Lines, describe_error, read_toml_text
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.proxies import parse_proxy
 from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.guard.policy import ANY, HubPolicy, Policy
-from hansa.deployment.guard.policy.defaults import fill_defaults
 from hansa.deployment.guard.policy.registered_names import (
     check_policy_table,
 )
-from hansa.deployment.identity.credentials import has_identity, read_defaults_edition
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.gpus import check_gpus
 from hansa.deployment.machine.notification_settings import Notifications
@@ -50,6 +47,7 @@ from hansa.deployment.transport.settings import HubAddress, OptionalHubAddress, 
 from hansa.deployment.wire.catalogue import MAX_DATASETS
 from hansa.deployment.worker.data.binding import resolve_paths
 from hansa.errors import ConfigError
+from hansa.migrations.home.policy import upgrade_node_settings
 from hansa.migrations.settings_files import upgrade_machine_settings
 from hansa.monitoring.spans import traces_address
 
@@ -468,11 +466,9 @@ def _check_console(console: str, metrics_listen: Address | None) -> list[str]:
 def load_node(path: str | Path) -> NodeSettings:
     """Load ``node.toml``, resolving relative data paths against its folder.
 
-    In a node's home, the policy has the defaults of the edition with which the node joined.
-
     Raises:
         ConfigError: the file is invalid; the message lists all errors, one per line.
-        IdentityError, StoreError: the home's edition cannot be read.
+        IdentityError, StoreError: the file is in a home whose identity cannot be read.
     """
     return _load(NodeSettings, Path(path))
 
@@ -489,7 +485,7 @@ def load_hub(path: str | Path) -> HubSettings:
 def template_node() -> str:
     """Return a new node's file.
 
-    It spells out the allowed methods. If an edition implied them, a file that omits those lists would allow more than it says.
+    It spells out the allowed methods. If they were defaults, a file that omits those lists would allow more than it says.
     """
     return _FILE_HEADER + Path(__file__).with_name("node.toml").read_text(encoding="utf-8")
 
@@ -529,24 +525,23 @@ def find_overrides(kind: type[Any], file: Path) -> dict[str, str]:
     return {setting: variable for setting, variable in variables.items() if os.environ.get(variable)}
 
 
-def read_tables(text: str) -> dict[str, Any]:
+def read_tables(kind: type[Any], text: str, path: Path) -> dict[str, Any]:
     """Return the tables of ``hub.toml`` or ``node.toml``, without validating them.
 
     Raises:
         tomllib.TOMLDecodeError: the text is not TOML.
     """
-    return upgrade_machine_settings(tomllib.loads(text))
+    tables = upgrade_machine_settings(tomllib.loads(text))
+    return upgrade_node_settings(tables, path.parent) if kind is NodeSettings else tables
 
 
-def parse[Kind](kind: type[Kind], text: str, path: Path, *, will_join: bool = False) -> Kind:
+def parse[Kind](kind: type[Kind], text: str, path: Path) -> Kind:
     """Parse settings from TOML ``text``. ``path`` anchors relative paths and appears in error messages.
 
     The variables of :mod:`~hansa.deployment.machine.overrides` take precedence over the text.
-
-    With ``will_join``, a file outside a node's home has the defaults that it would get if a node joined with it now.
     """
     try:
-        table = read_tables(text)
+        table = read_tables(kind, text, path)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: {describe_error(text, error)}") from None
 
@@ -574,17 +569,7 @@ def parse[Kind](kind: type[Kind], text: str, path: Path, *, will_join: bool = Fa
             errors.append((line, line_prefix + table_prefix + message))
 
     _check_names(table, note)  # It must come first, because it removes misplaced settings from the policy's rules.
-    policy = table.get("policy", {})
-    edition = ""
-    if kind is NodeSettings and isinstance(policy, Mapping):
-        is_new = will_join and not has_identity(path.parent)
-        home_edition = LATEST_EDITION if is_new else read_defaults_edition(path.parent)
-        edition = str(policy.get("defaults", home_edition))
-        table["policy"] = fill_defaults(policy, home_edition, note)
-
     value = schema.build(kind, table, "", note)
-    if isinstance(value, NodeSettings):
-        value = replace(value, policy=replace(value.policy, edition=edition))
     if isinstance(value, NodeSettings | HubSettings):
         value = _resolve(value, path, lines, note)
 

@@ -102,6 +102,7 @@ from hansa.errors import (
     Unreachable,
     VersionMismatch,
 )
+from hansa.migrations.home.settings import migrate_node_file
 from hansa.monitoring.spans import AddSpan
 
 INITIAL_BACKOFF = 0.1
@@ -176,6 +177,7 @@ class Node:
         # Each step uses the parts that the earlier ones have created.
         with contextlib.ExitStack() as on_failure:
             self._open_storage(home, on_failure)
+            migrate_node_file(home, self.audit, log)
             self._create_execution(workers, add_span)
             self._recover_ledger()
             self._create_links()

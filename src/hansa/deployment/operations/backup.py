@@ -57,7 +57,7 @@ _CHUNK_BYTES: Final = 1 << 20
 _ANY_TIME: Final = 0.0
 """The time at which credentials are loaded only for their keys, so that it does not matter whether they have expired."""
 
-_IDENTITY: Final = r"identity/(authority\.pem|tls\.pem|sealing\.pem|hub\.json|pins\.json)"
+_IDENTITY: Final = r"identity/(format|authority\.pem|tls\.pem|sealing\.pem|hub\.json|pins\.json)"
 _STATE: Final = rf"audit\.head|audit\.v1\.log|audit\.log(\.torn-[0-9]{{1,18}})?|spool/{NAME_PATTERN}"
 """The files that hubs and nodes both have: the audit log with its companions, and the results and states in the spool."""
 _HUB_FILES: Final = r"authority/authority\.key|hub\.toml|hub\.db|address|cosigned/[a-z0-9-]{1,63}(\.pem)?"

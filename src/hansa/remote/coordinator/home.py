@@ -171,7 +171,6 @@ def _make_policy(submitter: Credentials, submission: _Submission) -> dict[str, A
     The coordinator has no data to protect, so all other settings are as permissive as they can be.
     """
     return {
-        "defaults": "0.3",
         "approval": "automatic",
         "plan_digests": submission.plan_digests,
         "submitters": [submitter_name(submitter.identity.kind, submitter.identity.name)],
@@ -183,6 +182,8 @@ def _make_policy(submitter: Credentials, submission: _Submission) -> dict[str, A
         "min_parties": 1,
         "min_rows": 0,
         "min_key_level": "toy",
+        "published_constructions_only": False,
+        "check_every_delta": False,
         "max_rounds": 0,
         "max_deadline": _UNLIMITED_SECONDS,
     }

@@ -136,8 +136,6 @@ class Determinants:
             table["node"] = asdict(self.checker) if self.checker else {}
             if self.checker and self.checker.rules.check_implied_counts:  # so that the manifests of 0.5.0 still match
                 del table["node"]["rules"]["check_implied_counts"]
-            if self.checker and not self.checker.hides_empty_totals:
-                del table["node"]["hides_empty_totals"]
         if self.owner_requests:
             table["asked"] = {party: _digest_messages(requests) for party, requests in self.owner_requests.items()}
 

@@ -7,7 +7,6 @@ from hansa.analytics import Statistics
 from hansa.core.disclosure import DisclosureRules
 from hansa.deployment.guard.policy import Policy, PolicyRule
 from hansa.deployment.guard.policy.comparison import list_relaxed_settings, list_weaker_settings
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.deployment.guard.policy.profiles import describe_promise
 from hansa.deployment.machine.settings import NodeSettings, parse, template_node
 from hansa.errors import ConfigError
@@ -27,7 +26,7 @@ def test_one_word_in_a_new_file_selects_the_trusted_profile():
     assert (checker.rules.max_parameters_per_row, checker.rules.max_levels, checker.checks_training) == (0, 9, True)
     assert checker.rules.hide_empty_cells
     assert list_weaker_settings(policy) == []
-    assert "profile" in list_relaxed_settings(SAFE_POLICY, policy)
+    assert "profile" in list_relaxed_settings(Policy(), policy)
 
 
 def test_checked_profile_gives_an_older_home_all_rules():
@@ -50,7 +49,7 @@ def test_private_profile_leaves_no_dataset_without_a_budget(settings):
 @pytest.mark.parametrize(
     ("policy", "name"),
     [
-        (SAFE_POLICY, "Training"),
+        (Policy(), "Training"),
         (Policy(), "Trusted"),
         (Policy(profile="checked", disclosure=DisclosureRules(check_training=False)), "Trusted"),
         (Policy(profile="checked", min_rows=1), "Unchecked"),
@@ -62,7 +61,7 @@ def test_promise_follows_the_settings(policy, name):
 
 
 def test_checked_profile_promises_nothing_about_training():
-    promise = describe_promise(SAFE_POLICY, "hearts")
+    promise = describe_promise(Policy(), "hearts")
     unchecked, checked = promise.split("can reveal individual people's records")
     assert "exact queries" in checked and "Checked" not in promise
     assert all(subject in unchecked for subject in ("Training", "vertical", "other code"))

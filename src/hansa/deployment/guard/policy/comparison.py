@@ -12,7 +12,6 @@ import msgspec
 
 from hansa.config.toml import inline
 from hansa.core.disclosure import DisclosureRules
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.deployment.guard.policy.table import Policy, list_declarations
 
 _SETTINGS: Final = list_declarations(Policy) | {
@@ -53,11 +52,11 @@ class WeakerSetting(msgspec.Struct, frozen=True):
 def list_weaker_settings(policy: Policy) -> list[WeakerSetting]:
     """Return the settings that protect less than a new node's defaults. The policy's rules are not searched.
 
-    >>> print(list_weaker_settings(Policy())[0])
+    >>> print(list_weaker_settings(Policy(trust_hub=True))[0])
     trust_hub = true (safe default: false): max_epsilon counts noise that the hub could remove or omit
     """
     # An owner who has chosen the profile "trusted" needs no warning for each rule that it lifts.
-    defaults = replace(SAFE_POLICY, profile="trusted") if policy.profile == "trusted" else SAFE_POLICY
+    defaults = Policy(profile="trusted") if policy.profile == "trusted" else Policy()
 
     weaker = []
     for name in dict.fromkeys((*_LISTED_FIRST, *_SETTINGS)):
@@ -66,12 +65,6 @@ def list_weaker_settings(policy: Policy) -> list[WeakerSetting]:
         safe_value = attrgetter(name)(defaults)
         if declared.risk and declared.is_weaker(safe_value, value):
             weaker.append(WeakerSetting(name, inline(value), inline(safe_value), declared.risk))
-
-    # A new node also lacks this rule, but shows only the zeros between large totals.
-    shows_any_zero = not policy.disclosure.hide_empty_cells and not policy.output_checker.criteria.hide_empty_cells
-    if shows_any_zero and policy.profile != "trusted":
-        risk = "a query can test whether any row has a given value"
-        weaker.append(WeakerSetting("disclosure.hide_empty_cells", "false", "true", risk))
     return weaker
 
 

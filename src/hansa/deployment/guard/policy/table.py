@@ -38,7 +38,7 @@ from hansa.core.disclosure.declarations import (
     replaces_requirement,
     setting,
 )
-from hansa.core.disclosure.rules import MIN_ROWS_ONLY, apply_profile
+from hansa.core.disclosure.rules import apply_profile
 from hansa.core.initial_model import SCHEME
 from hansa.core.privacy.construction import KEY_LEVELS, KeyLevel
 from hansa.core.privacy.relation import Relation
@@ -98,8 +98,6 @@ class Required:
 @dataclass(frozen=True)
 class Policy:
     """The ``[policy]`` table of a node. A run must satisfy every setting.
-
-    The defaults are those of release 0.3.0. The ``node.toml`` of a newer home has safer ones; see :mod:`.defaults`.
 
     Args:
         submitters: who may submit runs: ``"ada"``, or ``"operator/ada"`` for an operator.
@@ -327,18 +325,18 @@ class Policy:
             protocols and ``scorecard``, and does not otherwise cover PSI and training.
         allow_evaluation: whether the owner's approval suffices for ``hansa evaluate``. Its model file then need not be in
             ``allowed_models``, and this site may evaluate alone unless ``min_parties`` is above 2. It has no effect under
-            automatic approval, and is true from edition 0.6 on.
+            automatic approval.
         allow_checkpoints: whether the owner's approval of a run covers the pretrained models that its plan pins, which then
-            need not be in ``allowed_models``. It has no effect under automatic approval, and is true from edition 0.6 on.
+            need not be in ``allowed_models``. It has no effect under automatic approval.
         allow_vertical_models: whether ``"stable"`` in ``protocols`` covers ``mpc_regression`` and ``split_learning``,
-            whatever their maturity. It has no effect under automatic approval, and is true from edition 0.6 on.
+            whatever their maturity. It has no effect under automatic approval.
         allow_split_learning: whether that holds for ``split_learning``, whose gradients can reveal the labels better than
-            its model predicts them. It is false from edition 0.7 on.
+            its model predicts them.
         allow_shared_noise: whether a plan may have ``noise = "shared"``, under which this site adds only a share of the noise of
-            DP-SGD. That holds despite ``published_constructions_only``. It is true from edition 0.8 on.
+            DP-SGD. That holds despite ``published_constructions_only``.
         hold_retraining: whether a run waits for the owner, even under automatic or standing approval, if it or an earlier
             run trains or evaluates a model without DP, and their rows differ in fewer than ten people, or ``min_rows`` if
-            that is more. Otherwise only the approval screen and the node's log say so. It is true from edition 0.8 on.
+            that is more. Otherwise only the approval screen and the node's log say so.
         share_reasons: whether a scorecard's predictions may name this node's own features as reason codes.
 
             It does not hide the node's share of each score, from which a guest can often infer its bins.
@@ -352,7 +350,7 @@ class Policy:
             it to false is refused instead. The submitter must set it if the node has not connected since the hub
             started, or if only some of its rules require it.
         allow_okamoto_uchiyama: whether SecureBoost, and ``mpc_regression`` without a dealer, may use Okamoto-Uchiyama
-            encryption despite ``published_constructions_only``. It is true from edition 0.6 on.
+            encryption despite ``published_constructions_only``.
 
             The scheme is several times as fast as textbook Paillier, but a host that deviates from the protocol may
             recover the guest's key. The hub selects it only if every invited node admits it under all of its rules.
@@ -361,13 +359,11 @@ class Policy:
         require_witnesses: the witnesses that must cosign the hub's audit log checkpoint before the node does.
         disclosure: the rules that the output checker applies besides ``min_rows``.
 
-            A table that is written switches on every rule that it omits. The node applies the rules that need no rows
-            when a run is offered, and then tells the submitter the reason.
+            The node applies the rules that need no rows when a run is offered, and then tells the submitter the reason.
         rules: grants of datasets to submitters, each a ``[[policy.rules]]`` table with ``submitters``, ``data`` and
             settings of its own. Among the rules for a run's submitter and dataset, the first that lists its protocol
             applies. Only without such rules do the other settings decide alone.
         lines: the table's line numbers in its file, for error messages.
-        edition: the edition of the defaults with which its file was read; empty if it has no file.
     """
 
     protocols: tuple[str, ...] = setting((), extends_allowlist)
@@ -414,32 +410,31 @@ class Policy:
         "112-bit", comes_later_in(*reversed(KEY_LEVELS)), risk="encryption keys may be too short to protect"
     )
     max_label_epsilon: Mapping[str, float] = setting(dict, raises_any_limit, is_node_wide=True)
-    allow_evaluation: bool = setting(False, is_higher)
-    allow_checkpoints: bool = setting(False, is_higher)
-    allow_vertical_models: bool = setting(False, is_higher)
-    allow_split_learning: bool = setting(True, is_higher)
-    allow_okamoto_uchiyama: bool = setting(False, is_higher)
-    allow_shared_noise: bool = setting(False, is_higher)
-    hold_retraining: bool = setting(False, is_lower)
+    allow_evaluation: bool = setting(True, is_higher)
+    allow_checkpoints: bool = setting(True, is_higher)
+    allow_vertical_models: bool = setting(True, is_higher)
+    allow_split_learning: bool = setting(False, is_higher)
+    allow_okamoto_uchiyama: bool = setting(True, is_higher)
+    allow_shared_noise: bool = setting(True, is_higher)
+    hold_retraining: bool = setting(True, is_lower)
     share_reasons: bool = setting(False, is_higher)
     published_constructions_only: bool = setting(
-        False, is_lower, risk="plans may use constructions that no cryptographer has reviewed"
+        True, is_lower, risk="plans may use constructions that no cryptographer has reviewed"
     )
     peers: Mapping[str, str] = setting(dict, lifts_restriction, is_node_wide=True)
     trust_hub: bool = setting(
-        True, is_higher, risk="max_epsilon counts noise that the hub could remove or omit", is_node_wide=True
+        False, is_higher, risk="max_epsilon counts noise that the hub could remove or omit", is_node_wide=True
     )
     check_every_delta: bool = setting(
-        False,
+        True,
         is_lower,
         risk="a training plan may have any delta, unless its dataset has a max_epsilon",
         is_node_wide=True,
     )
     epsilon_unit: Literal["auto", "client", "example"] = setting("auto", operator.ne, is_node_wide=True)
     epsilon_adjacency: Literal["auto", "add/remove", "replace-one"] = setting("auto", operator.ne, is_node_wide=True)
-    disclosure: DisclosureRules = MIN_ROWS_ONLY
+    disclosure: DisclosureRules = field(default_factory=DisclosureRules)
     rules: tuple[PolicyRule, ...] = ()
-    edition: str = field(default="", compare=False, repr=False, metadata={schema.ASIDE: True})
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "disclosure", apply_profile(self.profile, self.disclosure))
@@ -614,20 +609,11 @@ class Policy:
         return lists_both or format_pinned(name, digest) in self.allowlist
 
     @property
-    def shares_by_default(self) -> bool:
-        """Whether the owner has agreed that a binding without ``share`` names the levels that its rows hold.
-
-        An owner who approves a run sees those names first, and naming them is a documented default since edition 0.4.
-        Neither is true of an older node that approves automatically.
-        """
-        return self.approval == "manual" or self.edition != "0.3"
-
-    @property
     def holds_risky_runs(self) -> bool:
-        """Whether the owner is asked, even under automatic approval, about risks that release 0.4.0 accepted.
+        """Whether the owner is asked, even under automatic approval, about open sums and nearly repeated queries.
 
-        Those are open sums, and queries whose rows differ from an earlier one's only by a few missing values. Unattended
-        nodes that were set up for 0.4.0 must keep running, so this holds only once the owner has named a profile.
+        Those are queries whose rows differ from an earlier one's only by a few missing values. Nobody may be there to answer
+        at a node that approves automatically, so this holds only once the owner has named a profile.
         """
         return self.profile in ("checked", "private")
 
@@ -643,8 +629,6 @@ class Policy:
             min_parties=self.min_parties,
             allows_per_site_output=self.per_site_output,
             allows_site_terms=accepts_site_sums and self.disclosure.scope == "pooled",
-            # Under the earlier editions, an owner who switched off hide_empty_cells chose to show every zero.
-            hides_empty_totals=self.disclosure.check_implied_counts and self.edition not in ("", "0.3", "0.4", "0.5"),
         )
 
     def limit_of(self, data: str) -> float | None:
@@ -690,7 +674,7 @@ class PolicyRule:
 
     A rule takes the settings of :class:`Policy` as keywords, and None inherits. Lifetime budgets and trust in the hub are no
     part of a rule: they hold across all submitters. ``disclosure`` replaces the policy's whole table, so an entry that it
-    omits has the strictest default of any edition.
+    omits has its default.
 
     Args:
         submitters, data: the runs to which the rule applies; ``"*"`` matches any name.
@@ -792,7 +776,7 @@ def _validate_approvers(approvers: Mapping[str, str], approval: str) -> list[str
 def _validate_code(code: Collection[str]) -> list[str]:
     """Return an error message for each malformed entry in ``allowed_imports``.
 
-    It may list models too, as it had to before ``allowed_models`` existed.
+    It may list models too.
     """
     import_pattern = r"[A-Za-z_][\w.]*:(\*|[A-Za-z_]\w*)"
     model_pattern = rf"{registry.PRETRAINED}[^*\s]+|{SCHEME}[0-9a-f]{{64}}"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from hansa.config import registry
-from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.guard.policy import ANY, Policy, describe_unbound, find_empty_allowlists
 from hansa.deployment.guard.policy.comparison import WeakerSetting, list_weaker_settings
 from hansa.deployment.guard.policy.profiles import describe_promise
@@ -47,7 +46,6 @@ def check_policy(settings: NodeSettings) -> Iterator[Diagnostic]:
 def _check_weaker_settings(policy: Policy) -> Iterator[Diagnostic]:
     """Yield a warning for each setting of the policy or of a rule that is weaker than a new node's default."""
     reported: set[WeakerSetting] = set()
-    is_old_default = False
     for variant in (policy, *policy.variants):
         for setting in list_weaker_settings(variant):
             if setting in reported:
@@ -56,16 +54,8 @@ def _check_weaker_settings(policy: Policy) -> Iterator[Diagnostic]:
 
             # A rule replaces the whole disclosure table, so that table's line stands for its settings.
             key, _, _ = setting.name.partition(".")
-            if f"policy.{key}" in variant.lines.numbers:
-                location = variant.lines.place(f"policy.{key}")
-            else:
-                location = f"default of {policy.edition or '0.3'}"
-                is_old_default = True
+            location = variant.lines.place(f"policy.{key}")
             yield Diagnostic("warning", "policy", f"{location}: {setting}")
-
-    if is_old_default:
-        advice = f'for the safe defaults, write defaults = "{LATEST_EDITION}" in [policy] of node.toml'
-        yield Diagnostic("warning", "policy", advice)
 
 
 def _describe_approval(policy: Policy) -> str:

@@ -40,7 +40,6 @@ from hansa.deployment.wire.definitions import DefinitionFindings
 from hansa.deployment.wire.worker_messages import DataUse, Measured, RowCounts
 from hansa.deployment.worker.data import output_checks, signatures
 from hansa.deployment.worker.data.binding import (
-    DECLARED_LEVELS_ONLY,
     DECLARED_ONLY,
     REQUEST,
     read_serialized,
@@ -216,8 +215,7 @@ def _measure_for_training(site: PreparedSite, entries: Mapping[str, Any]) -> Mea
     request = site.request
 
     # The noise of a private run does not cover the schema.
-    names_inferred_levels = not request.dp_unit and not entries.get(DECLARED_LEVELS_ONLY)
-    min_people = output_checks.read_min_rows(entries) if names_inferred_levels else None
+    min_people = None if request.dp_unit else output_checks.read_min_rows(entries)
     rare = find_omitted_levels(site, min_people or 1)
 
     is_encoded = request.form != "table" and not request.surveys and not request.uses_stand_ins

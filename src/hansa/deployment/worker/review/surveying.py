@@ -13,7 +13,6 @@ from hansa.core.table.run_schema import RunSchema
 from hansa.core.table.spelling import fold
 from hansa.data.site.preparation import PreparedSite
 from hansa.deployment.worker.data import output_checks
-from hansa.deployment.worker.data.binding import DECLARED_LEVELS_ONLY
 from hansa.errors import DataError
 from hansa.privacy.setup.survey import survey_party
 
@@ -35,7 +34,7 @@ def add_survey(
 
     for name in survey.levels:
         is_class = fold(name) == fold(shared.target)
-        if entries.get(DECLARED_LEVELS_ONLY) or not site.binding.shares("classes" if is_class else "categories"):
+        if not site.binding.shares("classes" if is_class else "categories"):
             raise DataError(
                 f"a private setup would name the frequent values of {name!r}; allow that in the binding's share, {_REMEDY}"
             )
