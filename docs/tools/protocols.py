@@ -162,8 +162,6 @@ def show(name: str) -> Shown:
         del small["cohort"]
     if name == "mpc_regression":  # with a dealer it has no keys
         del small["security_level"]
-    if name == "transfer_learning":  # it accepts epochs only for the sake of earlier plans
-        del small["epochs"]
     protocol = kind(**{setting: SETTINGS[setting] for setting in required}, **small)
     if is_vertical(name):
         ids, classes = np.arange(40), (rows > 0).astype(np.int64)

@@ -44,7 +44,7 @@ def understates_epsilon(privacy: Privacy) -> bool:
 def compose(runs: Iterable[Privacy]) -> tuple[float, float]:
     """Return the epsilon and delta of all runs together; infinity if one has no DP.
 
-    The Gaussian runs are stated at the largest of their deltas. Any other run, such as one of Hansa 0.4.0, adds its own
+    The Gaussian runs are stated at the largest of their deltas. Any other run, which states no mu, adds its own
     epsilon and delta, which holds for every mechanism. So does a run whose mu is too small for its epsilon.
     """
     other_epsilon = other_delta = 0.0

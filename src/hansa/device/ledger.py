@@ -28,7 +28,7 @@ _EARLIEST_TIME: Final = 1_767_225_600.0
 class Participation(msgspec.Struct, frozen=True):
     """An installation's part in one run: the run's terms, the last round for which it made a report, and their number.
 
-    ``time`` is that of the last report, in POSIX seconds. The SDK of 0.4.0 stored none.
+    ``time`` is that of the last report, in POSIX seconds. A stored ledger may lack it.
     """
 
     privacy: Privacy
@@ -101,7 +101,7 @@ class Ledger(msgspec.Struct, frozen=True):
         """
         earlier = self.runs.get(run)
         if earlier is not None:
-            # Only one of them has a mu if the app or the helper was upgraded from 0.4.0 during the run.
+            # A mu is optional in the stored terms and in a task's, so its absence is no change of the terms.
             mu = earlier.privacy.mu if earlier.privacy.mu is None or privacy.mu is None else privacy.mu
             if earlier.privacy != replace(privacy, mu=mu):
                 message = f"the privacy terms of the run {run} differ from those under which this device joined it"

@@ -163,7 +163,7 @@ class Model(msgspec.Struct, frozen=True, omit_defaults=True):
         graphs: None only in a simulation, whose devices call the plan's learner.
         training: the settings for the next round, and for local fine-tuning.
         protocol: the lowest protocol with which a device runs the model correctly.
-        sequence: the number of its release, above that of every earlier one; 0 in a task, and from a hub of 0.4.0.
+        sequence: the number of its release, above that of every earlier one; 0 in a task, and if it is unnumbered.
     """
 
     population: str

@@ -34,7 +34,7 @@ def compute_values(scores: Mapping[Training, float], *, null_players: Collection
 
     Args:
         scores: the score of each training of a :class:`~hansa.core.protocol.coalitions.Coalitions`; larger is better.
-        null_players: the players whose value is divided equally among the others. Only a payout of release 0.6.0 has any.
+        null_players: the players whose value is divided equally among the others. Only a stored valuation has any.
     """
     games: dict[int, dict[frozenset[str], float]] = defaultdict(dict)
     for training, score in scores.items():

@@ -69,7 +69,7 @@ class ValuationState(Message, frozen=True):
     scores: list[float] = []
 
 
-class _FormerEvidence(Struct, frozen=True):
+class _CoalitionMetrics(Struct, frozen=True):
     """A coalition's metrics on the common test rows, and on its members' own."""
 
     common: dict[str, float]
@@ -77,12 +77,12 @@ class _FormerEvidence(Struct, frozen=True):
 
 
 class TruncatedValuationState(ValuationState, frozen=True):
-    """The judge's state as release 0.6.0 saved it, with further metrics of each coalition. Nothing reads those."""
+    """A stored state of the judge that has further metrics of each coalition. Nothing reads those."""
 
     tag = "hansa.truncated-valuation-state/1"
     discloses = "nothing: it stays with the party"
 
-    evidence: list[_FormerEvidence] = []
+    evidence: list[_CoalitionMetrics] = []
 
 
 class NextCoalition(Message, frozen=True):

@@ -58,6 +58,15 @@ def upgrade_learner(table: Any) -> Any:
     return upgrade_tables({"learner": table})["learner"]
 
 
+def upgrade_protocol(table: Any) -> Any:
+    """Return the protocol that a part of a split network records in today's form.
+
+    >>> upgrade_protocol({"name": "split_network", "width": 4})["bottom"]["hidden"]
+    [16]
+    """
+    return upgrade_tables({"protocol": table})["protocol"]
+
+
 def upgrade_status(status: dict[str, Any]) -> dict[str, Any]:
     """Return the content of a run's ``status.json`` with the settings of its privacy statement in today's form."""
     match status:

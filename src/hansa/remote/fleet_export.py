@@ -13,7 +13,6 @@ import numpy as np
 from hansa.artifacts import model_file
 from hansa.config import schema
 from hansa.core.capabilities import get_learner_facts
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import Examples
 from hansa.core.initial_model import GRAPHS, UNTRAINED
 from hansa.core.learner import Learner, SupportsOutputScale, get_full_model
@@ -45,9 +44,7 @@ _MODEL_INPUTS: Final = ("model", "layers")
 _MAX_NAME_BYTES: Final = 32_000
 """Every task carries the names of the features and of the classes, and no cache holds a task. Longer lists are left out."""
 _LARGE_BYTES: Final = 2_000_000
-_USE_PREFIX: Final = (
-    f'set defaults = "{LATEST_EDITION}" or [protocol] prefix = true, once the apps have the SDKs of 0.5.0'
-)
+_USE_PREFIX: Final = "remove prefix = false from [protocol]"
 
 
 @final

@@ -438,7 +438,6 @@ VERTICAL = {
     "protocols:secureboost:trees.categorical": Change((0,), INVALID),
     "protocols:split_network:bottom": Change(derive=set_fields(hidden=(5,))),
     "protocols:split_network:top": Change(hs.learners.MLP(hidden=(5,))),
-    "protocols:shared_regression:infer_classes": Change(True, "messages"),
     "protocols:shared_regression:security_level": Change("112-bit", "messages", {".encryption": "toy"}),
     "protocols:shared_regression:encryption": Change("toy", "messages"),
     "protocols:analysis:query": Change(derive=set_fields(columns=("a",))),

@@ -132,7 +132,7 @@ VARIANTS = {
     "secureboost_label_dp": _set(
         "secureboost", {"trees": TREES | {"rounds": 6}, "label_epsilon": 3.0, "bin_noise": 0.2}, tolerance=None
     ),
-    "mpc_ridge": _set("mpc_regression", {"epochs": 3, "ridge": 1.0, "infer_classes": True}, tolerance=1e-2),
+    "mpc_ridge": _set("mpc_regression", {"epochs": 3, "ridge": 1.0}, tolerance=1e-2),
     "mpc_without_dealer": _set("mpc_regression", {"epochs": 2, "encryption": "toy"}, tolerance=1e-2),
     "mpc_by_transfer": _set(
         "mpc_regression",

@@ -32,7 +32,7 @@ from hansa.core.capabilities.optimizer_conflicts import (
     compare_optimizer,
 )
 from hansa.core.capabilities.records import Capabilities, Requirements
-from hansa.core.capabilities.setting_conflicts import check_restated_settings, compare_settings, report_ignored_settings
+from hansa.core.capabilities.setting_conflicts import check_restated_settings, compare_settings
 from hansa.core.capabilities.stage_conflicts import compare_update_handling, compare_weights
 
 
@@ -71,7 +71,6 @@ def find_conflicts(
         conflicts += check_single_step(required, offered)
         conflicts += check_kept_state(required, offered)
 
-    conflicts += report_ignored_settings(required)
     conflicts += compare_weights(required)
     conflicts += compare_update_handling(required)
 

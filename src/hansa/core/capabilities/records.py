@@ -121,7 +121,6 @@ class Requirements:
         update_handling: what a stage does to a client's update.
         further_learners: the protocol's own learners by the setting that holds them, such as ``"learners.north"``. They must
             meet its requirements too.
-        ignored_settings: its own settings that the user chose although they have no effect, each with its warning.
         remedy: what to do if the learner lacks a feature; by default, to choose another algorithm or learner.
         assumed: the data options and ``"lazy"`` of a protocol that declares nothing, and the features that it only inherits from
             its base class. They give a warning in place of an error.
@@ -153,4 +152,3 @@ class Requirements:
     remedy: str = ""
     assumed: Collection[Feature | str] = frozenset()
     name: str = ""
-    ignored_settings: Mapping[str, str] = field(default_factory=dict, kw_only=True)

@@ -86,13 +86,6 @@ def compare_settings(required: Sequence[Requirements], offered: Capabilities) ->
         yield Conflict("warning", "setting.overridden", f"learner.{name}", message)
 
 
-def report_ignored_settings(required: Sequence[Requirements]) -> Iterator[Conflict]:
-    """Report each setting that the user chose, and that its own protocol ignores."""
-    for requirements in required:
-        for name, message in requirements.ignored_settings.items():
-            yield Conflict("warning", "setting.ignored", f"protocol.{name}", message)
-
-
 def check_restated_settings(required: Sequence[Requirements], offered: Capabilities) -> Iterator[Conflict]:
     """Report each default of the algorithm that the user wrote out, and that yields to another value of the learner's."""
     overrides = list_overridden_settings(required, offered)

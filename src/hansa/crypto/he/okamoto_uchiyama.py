@@ -196,10 +196,7 @@ class OkamotoUchiyamaSecretKey(SecretKey):
     def decrypt(self, ciphertexts: Array, bits: int) -> list[int]:
         p = self._p
         half = p // 2
-
-        # Only c mod p^2 matters. 0.2.0 derived another q from the same seed, so its ciphertexts may exceed this n.
-        bound = (1 << (8 * self.public.width)) - 1
-        residues = read_residues(ciphertexts, bound)
+        residues = read_residues(ciphertexts, self.public.modulus)
 
         def decrypt_rows(rows: slice) -> list[int]:
             return [self._logarithm(c) * self._log_g_inverse % p for c in residues[rows]]

@@ -360,11 +360,7 @@ def _permute(cipher: CipherContext, blocks: Array, out: Array | None = None) -> 
 
 
 def _tweaked_aes(purpose: bytes, number: int, salt: bytes, *position: int) -> CipherContext:
-    """Return AES-ECB under a public key that is specific to all arguments.
-
-    An empty salt gives the keys of 0.2.0, which ignore the position, so that its simulations can be resumed.
-    """
-    indices = (number, *position) if salt else (number,)
-    tweak = b"".join(index.to_bytes(8, "little") for index in indices)
+    """Return AES-ECB under a public key that is specific to all arguments."""
+    tweak = b"".join(index.to_bytes(8, "little") for index in (number, *position))
     key = blake2b(purpose + tweak, digest_size=16, key=salt, person=b"hansa.punctured").digest()
     return Cipher(algorithms.AES(key), modes.ECB()).encryptor()  # noqa: S305 - a public permutation, not an encryption

@@ -1,7 +1,8 @@
 """Streaming public-key encryption for several recipients, in constant memory, as age files (C2SP ``age``).
 
 Any age implementation decrypts the output. The cryptography is that of ``pyrage``: X25519 wraps a fresh file key for
-each recipient, and the payload is STREAM over ChaCha20-Poly1305. :func:`decrypt` also reads the format of 0.2.0.
+each recipient, and the payload is STREAM over ChaCha20-Poly1305. :func:`decrypt` passes any other file to
+:mod:`hansa.migrations.encrypted_files`.
 
 References: https://c2sp.org/age; BIP 173 (Bech32, the encoding of age's keys).
 """
@@ -19,7 +20,7 @@ from hansa.migrations import encrypted_files
 CHUNK: Final = 1 << 16
 """The plaintext bytes per chunk; the last chunk may be shorter."""
 _MAGIC: Final = b"age-encryption.org/"
-"""The start of an age file. It is as long as the first line of the former format, so one read tells them apart."""
+"""The start of an age file. It is as long as the first line of a file that the migrations read, so one read tells them apart."""
 _HEADER_END: Final = b"\n--- "
 """The start of the last line of an age header, which holds its MAC."""
 _MAX_HEADER_BYTES: Final = 1 << 18

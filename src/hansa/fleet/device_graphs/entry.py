@@ -49,7 +49,7 @@ def export_graphs(
         example: gives the shapes and types of the inputs and targets. It needs no rows.
         features, classes: the names of the input's columns and of the classes, for the app.
         prefix: whether to move the preprocessing and a frozen encoder into a forward-only graph, and other frozen weights
-            into one file. Without it, the two graphs each hold all frozen weights, and the SDKs of 0.4.0 can run them.
+            into one file. Without it, the two graphs each hold all frozen weights, and need only device protocol 1.
         recipe: with ``prefix``, the preprocessor of the data, as for :func:`hansa.export.to_onnx`.
         warn: is told why a frozen encoder has to stay outside the prefix.
 

@@ -43,7 +43,7 @@ def open_envelope(envelope: bytes) -> tuple[str, Model]:
 
 
 def list_releases(folder: IntakeFolder) -> list[ServedModel]:
-    """Return the releases, newest first. What a hub of 0.4.0 has published has no sequence number, and comes last."""
+    """Return the releases, newest first. A model without a sequence number comes last."""
     releases = []
     for row_id, envelope in folder.execute("SELECT id, envelope FROM models WHERE is_served"):
         run, model = open_envelope(envelope)

@@ -58,7 +58,7 @@ class DiskIntake:
         self._lease_renewed = 0.0
 
     def publish_model(self, population: str, model: bytes, signature: bytes, blobs: Sequence[bytes]) -> None:
-        """Wait for the release of a model. A hub of 0.4.0 sends none, so the model is also stored, below all numbered ones."""
+        """Store a model below all numbered releases, and wait for the hub's release of it."""
         envelope = msgspec.json.encode(Envelope(self._run, model, {SERVER: signature}))
         models.add_model(self._folder, envelope, blobs, is_release=True)
 

@@ -8,7 +8,6 @@ from statistics import median
 from typing import Final
 
 from hansa.aggregation.dp.dp_ftrl import DPFTRL
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.message import Message
 from hansa.device.policy import Policy
 from hansa.fleet.protocols.duration import describe_devices, describe_time_limit
@@ -122,10 +121,7 @@ def _advise_on_step(plan: Plan, protocol: Fleet, outcome: FleetOutcome, is_drown
 
     is_warm_start = bool(plan.inputs.keys() & {"model", "layers"})
     if protocol.server_optimizer == ServerSGD() and not is_warm_start:
-        return (
-            "the plain mean of the updates hardly moves a model in few rounds; use an adaptive server_optimizer, as"
-            f' defaults = "{LATEST_EDITION}" does if each device reports once'
-        )
+        return "the plain mean of the updates hardly moves a model in few rounds; use an adaptive server_optimizer"
 
     finding = "the test loss is still falling, so" if has_curve else "if the loss is still falling in the last rounds,"
     return f"{finding} {_RAISE_STEP}"

@@ -46,7 +46,7 @@ from hansa.fleet.protocols.verification import choose_pine
 
 _NO_MASKS: Final = Tensor(np.zeros(0, np.uint32))
 _OPENING_SECONDS: Final = 60.0
-"""The least time that gateways get to open a round, if they may run 0.4.0 and so would not announce that."""
+"""The least time that gateways get to announce that they hold a round open, if its reports have no proofs."""
 
 
 class HelperState(Message, frozen=True):
@@ -190,7 +190,7 @@ async def _take_reports(me: Party, round: int, batch: _Batch, protocol: FleetPro
     """
     deadline = closing = me.now() + protocol.deadline
     if protocol.get_closing_timeout(me) == math.inf:
-        # A slow or offline gateway cannot hold the round yet. With proofs, each is new enough to do so eventually.
+        # A slow or offline gateway cannot hold the round yet. With proofs, the helper waits until one does.
         closing = math.inf if protocol.verify_norms else max(deadline, me.now() + _OPENING_SECONDS)
 
     holding: set[str] = set()

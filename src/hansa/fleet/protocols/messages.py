@@ -117,8 +117,8 @@ class DeviceReport(Numbered, frozen=True):
 class Arrivals(Numbered, frozen=True):
     """The reports on which a gateway asks the helper to decide.
 
-    The first one without reports says that the gateway holds the round open until it has the minimum batch, which one of
-    0.4.0 does not. A second says that it has lost the round's reports. A helper of 0.4.0 takes both for empty batches.
+    The first one without reports says that the gateway holds the round open until it has the minimum batch. A second
+    says that it has lost the round's reports.
     """
 
     tag = "hansa.fleet.arrivals/1"

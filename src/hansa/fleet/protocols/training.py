@@ -131,26 +131,26 @@ class Fleet(FleetProtocol):
     Args:
         rounds: the number of rounds.
         min_separation: a device takes part at most once in this many rounds. A larger value needs less noise, and at least
-            ``cohort * over_selection * min_separation`` devices. With ``defaults = "0.8"`` and DP it is ``rounds``, so
+            ``cohort * over_selection * min_separation`` devices. In a plan with DP, the default is ``rounds``, so
             that each device reports once.
-        server_optimizer: applies the mean update; by default that of FedAvg. With ``defaults = "0.8"``, a run that does not
-            start from ``[inputs]`` gets FedAdagrad with momentum, which takes longer steps, unless the DP noise must cover
-            more than five reports of a device.
+        server_optimizer: applies the mean update; by default FedAdagrad with momentum, which takes long steps. A run that
+            starts from ``[inputs]``, or whose DP noise must cover more than five reports of a device, gets the plain mean
+            of FedAvg.
         train: with False, the devices only evaluate the initial model, such as that of ``[inputs] model``.
         metrics_share: the share of each report's squared norm that holds the loss and the accuracy of the model that the
             device has received. The noise on the update grows by 1 / sqrt(1 - ``metrics_share``). With 0, devices measure
             nothing.
-        max_loss: a device's loss is clamped to at most this. The noise on the reported loss grows with it. ``"auto"``, which
-            ``defaults = "0.8"`` selects, is 2 ln K for K classes but at least 2, and 3 for a regression.
+        max_loss: a device's loss is clamped to at most this. The noise on the reported loss grows with it. ``"auto"``
+            is 2 ln K for K classes but at least 2, and 3 for a regression.
         missed_quorum: with ``"stop"``, a round with too few reports at its deadline stops the run. With ``"skip"`` it stays
             open, and is skipped only if a gateway loses its reports, or in a simulation. It still counts against ``rounds``.
         evaluate_every: the interval, in rounds, at which the server evaluates the model on its own test set; 0 for never.
         release: when apps get the model. With ``"on_completion"``, the final model is released unless the devices' metrics
-            speak against it. With ``"if_not_worse"``, which ``defaults = "0.8"`` selects, it also waits for the operator if
+            speak against it. With ``"if_not_worse"``, it also waits for the operator if
             they allow no comparison with the served model. ``"every_round"`` releases each model unchecked, from the initial
             one on, and ``"manual"`` leaves all to ``hansa fleet release``. A run that only evaluates releases nothing.
         prefix: whether devices get the scaling of ``[data]`` and a frozen encoder as a forward-only graph. Apps then give
-            raw values. ``defaults = "0.8"`` turns it on.
+            raw values.
 
     The other arguments are those of :class:`~hansa.fleet.protocols.settings.FleetProtocol`.
     """

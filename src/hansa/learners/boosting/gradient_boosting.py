@@ -142,13 +142,13 @@ class GradientBoosting(RecordsSettings):
         min_samples_leaf: the minimum number of rows in a leaf.
         min_split_gain: the gain that a split must exceed.
         l2: the L2 penalty on leaf values.
-        validation_fraction: the fraction of rows held out as a validation set for early stopping.
-        patience: stop after this many rounds without a lower validation loss, and keep the best round.
+        validation_fraction: the fraction of rows held out as a validation set for early stopping; with 0, all
+            rows train, and all rounds are kept.
+        patience: stop after this many rounds without a lower validation loss. The model ends with the last round that the
+            validation rows cannot tell from the best; see :mod:`hansa.learners.training.stopping`.
         top_rate, other_rate: gradient-based one-side sampling (GOSS): the fraction of rows kept for having the largest
             gradients, and the fraction of all rows sampled from the rest. Their sum is at most 1; ``top_rate=1`` keeps
             every row.
-        prefer_larger: whether to keep the last round that the validation rows cannot tell from the best; see
-            :mod:`hansa.learners.training.stopping`.
     """
 
     # No number of trees suits every table, so training stops on validation rows. Their loss is noisy, which calls for patience.
@@ -167,7 +167,6 @@ class GradientBoosting(RecordsSettings):
     patience: int = 20
     top_rate: float = 1.0
     other_rate: float = 0.0
-    prefer_larger: bool = field(default=True, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -328,7 +327,7 @@ class Training:
         """The number of trees to keep: those up to the round that the validation losses select."""
         if not self.history:
             kept_round = self.settings.rounds
-        elif self.settings.prefer_larger and np.isfinite(self.history).any():
+        elif np.isfinite(self.history).any():
             kept_round = self._stopping_rule.choose(self.history) + 1
         else:
             kept_round = int(np.argmin(self.history)) + 1

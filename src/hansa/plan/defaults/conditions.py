@@ -336,11 +336,6 @@ def has_no_l1(plan: PlanDraft) -> bool:
     return not plan.get_protocol_setting("l1")
 
 
-def is_logistic(plan: PlanDraft) -> bool:
-    """Return whether a regression is a logistic one."""
-    return bool(plan.get_protocol_setting("family") == "logistic")
-
-
 def suits_oblivious_transfer(plan: PlanDraft) -> bool:
     """Return whether a regression's settings allow it to multiply by oblivious transfer."""
     return bool(plan.get_protocol_setting("suits_oblivious_transfer"))

@@ -26,8 +26,8 @@ from hansa.vertical.engine.receive import expect, expect_from_each
 class Resumable(Message, frozen=True, kw_only=True, omit_defaults=True):
     """The base class of a party's checkpoint.
 
-    Fields at their default value are excluded from the digest, so a later version can add a field and still read the
-    parts that this version saved.
+    Fields at their default value are excluded from the digest, so a new field does not change the digests of
+    stored parts.
 
     A protocol with several steps adds a field ``before``, which holds the previous checkpoint until all parties have
     saved their final state, and is None after that.
@@ -117,7 +117,7 @@ async def resume_checkpoint[S: Resumable](me: Party, kind: type[S], seconds: flo
 
     states = () if saved is None else (saved, _get_previous(saved))
 
-    # A checkpoint from an earlier version has no attempt, and therefore no id.
+    # A state without an attempt has no id, so the parties cannot agree on it.
     by_id = {_checkpoint_id(state): state for state in states if state is not None and state.attempt}
     offer = SavedStates(round=_RESUME_ROUND, names=list(by_id))
     agreed = await _agree_on_checkpoint(me, offer, seconds)

@@ -133,7 +133,7 @@ class OwnModel(ABC):
 
         joint = self.get_joint_predictions(part)
         if joint is None:
-            raise DataError("the run kept no predictions of its test rows, as in Hansa 0.5.0 or earlier; run it again")
+            raise DataError("the run kept no predictions of its test rows; run it again")
         if not (np.isfinite(joint).all() and np.isfinite(own.predicted).all()):
             raise DataError("a model's predictions of the test rows are not finite; lower the learning rate")
 

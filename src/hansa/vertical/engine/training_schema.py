@@ -24,12 +24,12 @@ _MAX_LISTED_NAMES: Final = 5
 
 @final
 class WeightedBins(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A weight-of-evidence (WoE) encoding of a party's features, as selections and models up to 0.3.0 store it.
+    """A weight-of-evidence (WoE) encoding of a party's features, as some stored selections and models have it.
 
     Args:
         bins, edges, categorical: as in :class:`~hansa.learners.boosting.binning.Bins`.
         weights: the WoE of each bin, shape (columns, bins).
-        float64: whether the bins were fitted to unrounded features; those of 0.2.0 read float32.
+        float64: whether the bins were fitted to unrounded features; otherwise they read float32.
     """
 
     bins: int
@@ -53,11 +53,11 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
     Args:
         hosts: the names of all hosts, in the model's order.
         columns: a digest of each local feature's name and categorical encoding; empty for non-tabular data.
-        weighted: the WoE encoding of these features, if it is from 0.3.0 or earlier.
+        weighted: the WoE encoding of these features in a stored part that has no ``bins``.
         names: the names of the model's features. With ``bins``, all indicators of a column become one feature.
         classes: the class names, if the party has class labels.
         target: in split learning, the center and scale of standardized real targets, shape (2, outputs).
-        preprocessor: the fitted preprocessing of the party's table; None for non-tabular data, and in a part of 0.2.0.
+        preprocessor: the fitted preprocessing of the party's table; None for non-tabular data. A stored part may lack it.
         bins: the WoE encoding or the bands of each of the model's columns; empty if they have none.
         test_predictions: at the guest of a finished regression or network, the joint predictions of the test rows.
     """
@@ -209,12 +209,12 @@ class SelectedColumns(HasTables, Resumable, frozen=True):
     Args:
         read: the schema of the selected features.
         places: their indices among the party's encoded features.
-        values: the information value of each column of the party's table, selected or not. A selection of 0.3.0 has one
+        values: the information value of each column of the party's table, selected or not. A selection without ``bins`` has one
             for each encoded feature instead.
         seen: at the guest, the :func:`digest_each_id` of the rows on which the selection was fitted. None at a host, and
-            in a selection of 0.3.0, which was fitted on all aligned rows.
+            in a stored selection that was fitted on all aligned rows.
         split: the settings of the selection's split, which a later training takes over; None for the default split.
-        bins: the bins of each column, selected or not; empty in a selection of 0.3.0.
+        bins: the bins of each column, selected or not. A stored selection may lack them.
     """
 
     tag = "hansa.selected-columns/1"

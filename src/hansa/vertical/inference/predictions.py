@@ -46,7 +46,7 @@ class Predictions(HasTables, Message, frozen=True):
         return Predictions(Tensor(rows), Tensor(values), Tensor(np.frombuffer(encoded, np.uint8)), class_names)
 
     def describe_coverage(self) -> str:
-        """Say which rows have a prediction. A result of release 0.5.0 or earlier does not count the others."""
+        """Say which rows have a prediction. This class does not count the others."""
         predicted = format_count(len(self.rows.array), "row")
         return (
             f"Predicted {predicted}. A row that a host lacks gets no prediction; the node's log counts any such rows."

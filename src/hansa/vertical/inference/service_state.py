@@ -73,7 +73,7 @@ class _Checkpoint(Message, frozen=True):
 
 
 class ServiceStateV1(_Checkpoint, frozen=True):
-    """A party's checkpoint up to release 0.4.0. It is read, and never written."""
+    """A stored checkpoint that has the indices of the aligned rows, but not their ids. It is read, and never written."""
 
     tag = "hansa.service-state/1"
 
@@ -115,7 +115,7 @@ async def recover_state(me: Party, source: CurrentTable, settings: PSI) -> Servi
     if isinstance(saved, ServiceState):
         return saved
 
-    # Up to release 0.4.0, a service was bound to one version of the rows, and its checkpoint has only their indices.
+    # This checkpoint has only the indices of the rows, so their ids come from the table.
     table = await source.read()
     aligned = await table.rows.align(settings, saved.alignment)
     return ServiceState(**asdict(saved), aligned_ids=Tensor(table.id_digests[aligned.rows]))

@@ -17,7 +17,6 @@ from typing import Final, NamedTuple, final
 import msgspec
 import numpy as np
 
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.patterns.progress import add_notes, attach_assessments
@@ -294,7 +293,7 @@ def _suggest_penalty(settings: Settings, outcome: Outcome) -> str:
         return "raise l2"
     if outcome.ridge is None:
         return "set l2 = 0.01"
-    return f'set ridge = 1, as defaults = "{LATEST_EDITION}" does'
+    return "set ridge = 1"
 
 
 def _write_notes(settings: Settings, outcome: Outcome, rows: int, *, converged: bool, is_public: bool) -> list[str]:

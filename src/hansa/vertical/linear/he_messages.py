@@ -14,7 +14,7 @@ class Begin(Message, frozen=True, omit_defaults=True):
     discloses = "that the training begins"
     content_kind = "control"
 
-    count_features: bool = False  # False in a journal of 0.2.0, whose replay must not send a FeatureCount
+    count_features: bool = False  # whether each host must send the guest a FeatureCount
 
 
 class FeatureCount(Message, frozen=True):

@@ -64,7 +64,7 @@ class Fit(msgspec.Struct, frozen=True):
     Args:
         converged: whether the weights had stopped changing.
         notes: the approximations made, and the remedy if the training has not converged.
-        slope, shift: 1 and 0, except in a logistic model of 0.3.0, whose logit is ``slope * v + shift`` for the trained
+        slope, shift: 1 and 0, except in a stored logistic model whose logit is ``slope * v + shift`` for the trained
             score ``v``. Only the guest has a shift.
         unit: the standard deviation of a linear model's targets; otherwise 1.
         intercept: at the guest, the joint model's intercept in the units of the data.
@@ -86,13 +86,13 @@ class PointTerms(msgspec.Struct, frozen=True, omit_defaults=True):
         slope, base, reasons: as in :class:`~hansa.vertical.ScorecardPart`.
         offset, best_host_points: at the guest, as in :class:`~hansa.vertical.scorecard.card.JointScore`.
         cuts, rows, bad_rates: at the guest, the deciles of the held-out rows' points, and the rows and bad rate of each.
-        reasons_from: as in the plan; unset for ``"best"``, so that the parts of 0.7.0 keep their digests.
+        reasons_from: ``"average"``; unset in a stored card that measures its reasons from the best bands.
     """
 
     slope: float
     base: float
     reasons: int
-    # The digests of 0.7.0's parts cover these five, and a field with a factory of its own is written even at its default.
+    # The digests of stored parts cover these five, and a field with a factory of its own is written even at its default.
     offset: float = msgspec.field(default_factory=float)
     best_host_points: float = msgspec.field(default_factory=float)
     cuts: list[float] = msgspec.field(default_factory=lambda: [])  # noqa: PIE807
@@ -119,14 +119,14 @@ class RegressionPart(HasTables, Resumable, frozen=True):
         labels: the guest's training labels after randomized response, if it was applied.
         before: the checkpoint of the previous epoch; see :class:`~hansa.vertical.engine.checkpoint.Resumable`.
         host_features: at the guest, the number of features of all hosts together, which calibrates the noise on the
-            targets. It is 0 in a training that 0.2.0 began, which continues with its exact targets.
+            targets.
         basis: the whitening matrix of the default solvers, shape (weights, weights); None with a given optimizer.
         anchor: the weights, or this party's shares of all weights, after three quarters of the epochs.
         velocity: this party's shares of the last full-batch step of all weights.
         scaling: the center and scale of each feature that the source applied, shape (2, features); None if it applied none.
         offset: the guest's offset or exposure.
-        fit: None until training ends, and in a part of 0.2.0.
-        train_rows: the number of training rows, which precede the test rows; None in a part of 0.3.0 or earlier.
+        fit: None until training ends. A stored part may lack it.
+        train_rows: the number of training rows, which precede the test rows. A stored part may lack it.
         minimizes_log_loss: whether the model is logistic, and was fitted to the exact loss instead of its Taylor approximation.
         gradients: this party's shares of all gradients so far in BFGS on shares, shape (models, epochs, weights).
         history: the guest's state in that solver.

@@ -179,9 +179,8 @@ class MPCRegression(ValuesHosts):
     Args:
         family: ``"logistic"`` for classification, ``"linear"`` for real targets, ``"poisson"`` for counts. A Poisson
             run fails if a prediction exceeds 400 times the mean count, or a count exceeds 4,096 times the mean.
-        classes: the number of classes. Three or more are trained one-vs-rest.
-        infer_classes: whether a logistic regression takes that number from the guest's labels, for up to 30 classes.
-            ``defaults = "0.8"`` turns it on unless the plan sets ``classes``.
+        classes: the number of classes of a logistic regression; 0 takes it from the guest's labels, for up to 30 classes.
+            Three or more are trained one-vs-rest.
         epochs: the number of passes over the aligned training rows. The default suffices for correlations up to about
             0.99 between the parties. BFGS stops earlier once it has converged.
         batch_size: rows per step, or all rows if there are fewer. Batches are nearly equal in size and the same in
@@ -194,7 +193,7 @@ class MPCRegression(ValuesHosts):
         ridge: an L2 penalty that shrinks with the rows, and keeps the coefficients of rare categories finite. It is
             ``1 / C`` of scikit-learn's ``LogisticRegression``, or ``alpha`` of its ``Ridge``, for row weights with the
             mean 1. It adds ``ridge / rows`` to ``l2``, and features with two values are then coded 0 and 1 instead of
-            standardized. ``defaults = "0.8"`` sets it to 1 unless the plan sets ``l1`` or ``l2``.
+            standardized. A plan sets it to 1 unless it has ``l1`` or ``l2``.
         exposure, offset: a column of the guest, as in :class:`~hansa.vertical.VerticalRegression`.
         label_epsilon: the epsilon of randomized response on the labels, which makes the hosts' views label-DP; None
             trains on the true labels. Each training run randomizes afresh, so the epsilons of several runs add up.
@@ -212,7 +211,7 @@ class MPCRegression(ValuesHosts):
         security_level: as in the other vertical protocols, the security level of the keys. It replaces that of ``encryption``.
         oblivious_transfer: whether two parties without a dealer multiply by oblivious transfer, which is a published
             method and many times faster than their encrypted triples. It needs ``bands``, ``ridge`` and
-            ``encryption = "112-bit"``, and no ``learning_rate`` or ``batch_size``. ``defaults = "0.8"`` then turns it on.
+            ``encryption = "112-bit"``, and no ``learning_rate`` or ``batch_size``. A plan then turns it on.
             The fit stops within about a tenth of a standard error of the optimum, and varies by less between runs.
             If both parties have the same column, its effect may be divided between them differently.
     """
@@ -221,7 +220,7 @@ class MPCRegression(ValuesHosts):
     reads_float64 = True
 
     family: Annotated[Literal["linear", "logistic", "poisson"], R_SPELLINGS] = "logistic"
-    classes: int = 2
+    classes: int = 0
     epochs: int = 100
     batch_size: int = 1000
     learning_rate: float | None = None
@@ -235,7 +234,6 @@ class MPCRegression(ValuesHosts):
     exposure: str | None = None
     offset: str | None = None
     ridge: float = 0.0
-    infer_classes: bool = False
     bands: int = field(default=0, repr=False)
     scorecard: PointSettings | None = field(default=None, repr=False)
     security_level: Level | None = field(default=None, repr=False)
@@ -261,11 +259,16 @@ class MPCRegression(ValuesHosts):
             validation.count("MPCRegression.bands", self.bands, least=2)
             if self.exposure is not None or self.offset is not None:
                 raise ConfigError("MPCRegression: an exposure or offset cannot be cut into bands; set bands = 0")
-        if self.scorecard is not None and not (self.bands and self.family == "logistic" and self.classes == 2):
+        if self.scorecard is not None and not (self.bands and self.family == "logistic" and self.classes <= 2):
             raise ConfigError("MPCRegression.scorecard needs bands, and a logistic regression of two classes")
         self._check_binning()
 
         self.descent()  # validates the settings that the two protocols share
+
+    @property
+    def infers_classes(self) -> bool:
+        """Whether the guest reads the number of classes from its labels, and tells the hosts."""
+        return self.family == "logistic" and self.classes == 0
 
     @property
     def suits_oblivious_transfer(self) -> bool:
@@ -302,7 +305,7 @@ class MPCRegression(ValuesHosts):
         """Return the :class:`VerticalRegression` that runs the same mini-batch SGD, without dividing counts by their mean."""
         return VerticalRegression(
             family=self.family,
-            classes=self.classes,
+            classes=self.classes or 2,
             epochs=self.epochs,
             batch_size=self.batch_size,
             optimizer=SGD(self.learning_rate or 1.0),
@@ -382,7 +385,7 @@ class MPCRegression(ValuesHosts):
         )
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
-        # This check cannot run earlier, because the plan's edition fills in the ridge after the protocol is built.
+        # This check cannot run earlier, because the plan fills in the ridge after the protocol is built.
         if self.oblivious_transfer and not self.suits_oblivious_transfer:
             raise ConfigError(
                 'MPCRegression.oblivious_transfer needs bands, a positive ridge and encryption = "112-bit", and takes no'
@@ -411,7 +414,7 @@ class MPCRegression(ValuesHosts):
         to_guest |= sent_by("host", kinds=tuple(online_messages))
         to_host = checkpoint.HOST | alignment_messages.HOST | masked_scores.HOST | conclusion.HOST
         to_host |= sent_by("guest", "host", kinds=tuple(online_messages))
-        if self.infer_classes:
+        if self.infers_classes:
             to_host |= sent_by("guest", kinds=(ClassCount,))
         if self.scorecard is not None:
             to_host |= sent_by("guest", kinds=(PointScale,))
@@ -467,12 +470,18 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
     rows = await common_rows(me, protocol.align, known, missing=bool(protocol.bands), test=protocol.test)
     if protocol.family != "logistic":
         rows = decode_integer_targets(me, rows)
-    elif protocol.infer_classes and protocol.classes == 2:
-        protocol = replace(protocol, classes=await agree_on_classes(me, rows, part, protocol.deadline))
+
+    # A class that the source names may be too rare to occur among the training rows.
+    may_lack_classes = protocol.infers_classes and bool(me.data.classes)
+    classes = protocol.classes or 2
+    if protocol.infers_classes:
+        classes = await agree_on_classes(me, rows, part, protocol.deadline)
+    if protocol.scorecard is not None and classes > 2:
+        raise DataError(f"a scorecard needs two classes, but the target has {classes}; remove scorecard")
+
+    protocol = replace(protocol, classes=classes)
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, protocol.classes)
     train, test = rows.divided(protocol.test)
-    if protocol.scorecard is not None and protocol.classes > 2:
-        raise DataError(f"a scorecard needs two classes, but the target has {protocol.classes}; remove scorecard")
 
     schema = TrainedOn.of(me, train) if part is None else part.trained_on
     notes = [] if part is None else part.notes
@@ -484,8 +493,6 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
             train, test = expand_rows(rows, get_indicator_bins(schema), me.data.features).divided(protocol.test)
 
     if part is None:
-        # A class that the source names may be too rare to occur among the training rows.
-        may_lack_classes = protocol.infer_classes and bool(me.data.classes)
         part = init_from_rows(protocol, me.data, schema, train, may_lack_classes=may_lack_classes)
         part = structs.replace(_init_solver(protocol, part, train), notes=notes)
     if part.fit is not None or part.epoch == protocol.epochs:

@@ -15,7 +15,7 @@ def _classify_test_scores(run: Situation) -> Literal["none", "numbers", "unround
         return "none"
     if not protocol.bands:
         return "numbers"
-    return "whole points" if protocol.scorecard is not None and protocol.scorecard.whole_points else "unrounded bands"
+    return "unrounded bands" if protocol.scorecard is None else "whole points"
 
 
 THREAT_MODEL: Final = ThreatModel(
@@ -43,21 +43,20 @@ THREAT_MODEL: Final = ThreatModel(
             when=lambda run: run.component.oblivious_transfer,
         ),
         ThreatStatement(
-            "With ``bands`` and without whole points, a test row's score has so many digits that it usually fits only one"
+            "With ``bands`` and without a ``scorecard``, a test row's score has so many digits that it usually fits only one"
             " combination of the hosts' bands. A guest that has seen their tables reads all of that person's bands from"
             " it, and one that has not can recover most of them, without their names, from the scores of many rows.",
             when=lambda run: _classify_test_scores(run) == "unrounded bands",
         ),
         ThreatStatement(
-            "With ``scorecard.whole_points``, a host's score depends only on the total of its points. That still narrows"
+            "With a ``scorecard``, a host's score depends only on the total of its whole points. That still narrows"
             " down a person's bands, and it determines them if the hosts have few columns, if the total is extreme, or if"
             " ``pdo`` is so large that few combinations share a total.",
             when=lambda run: _classify_test_scores(run) == "whole points",
         ),
         ThreatStatement(
-            "With a ``scorecard``, the guest learns the number of the hosts' columns, and their average total of points or,"
-            ' with ``reasons_from = "best"``, their lowest and highest. Hosts learn which class is bad, and their share of'
-            " the intercept.",
+            "With a ``scorecard``, the guest learns the number of the hosts' columns, and their average total of points."
+            " Hosts learn which class is bad, and their share of the intercept.",
             when=lambda run: run.component.scorecard is not None,
         ),
         ThreatStatement(

@@ -59,10 +59,11 @@ class OwnRegression(OwnModel):
 
     @property
     def min_classes(self) -> int:
-        return self.protocol.classes
+        return max(self.protocol.classes, 2)
 
     def fit(self, rows: OwnRows, guest: str, key: Key) -> OwnFit:
-        settings: Any = self.protocol
+        protocol: Any = self.protocol
+        settings = replace(protocol, classes=self.min_classes)
         if TARGETS[settings.family] == "classes":
             settings = replace(settings, classes=max(settings.classes, int(rows.shared.y.max()) + 1))
             train, test = rows.with_shared_classes().divided()

@@ -16,7 +16,7 @@ No party knows all features, so :func:`agree_on_scale` takes one exchange::
     hosts -> guest   masked, so that the guest learns only the sums: a summary of each host's terms
     guest -> hosts   the slope and the base
 
-With ``whole_points``, each party rounds its terms to multiples of one point before it sums anything up. The guest rounds the
+Each party rounds its terms to multiples of one point before it sums anything up. The guest rounds the
 constant once, and divides it among the features as evenly as whole numbers allow. From then on a party's score is the sum
 of its points, which fixed point represents exactly. An unrounded score could reveal a host's bins through its fractional
 digits, whereas many combinations of bins have the same whole score.
@@ -47,7 +47,7 @@ from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.masked_scores import aggregate_scores
 from hansa.vertical.engine.receive import expect
 from hansa.vertical.feature_selection.weight_of_evidence import Trend
-from hansa.vertical.linear.model import ReasonOrigin, RegressionPart
+from hansa.vertical.linear.model import RegressionPart
 
 _SCORE_BANDS: Final = 10
 """A report divides the score into this many bands of about equal size."""
@@ -69,12 +69,8 @@ class PointSettings(RecordsSettings):
         reasons: the maximum number of reason codes for a predicted row.
         bad_class: the class that lowers the score. None takes the second class in sorted order, if that is a number or the
             rarer class, and is otherwise an error.
-        whole_points: whether each band has whole points, so that many combinations of a host's bands give the same score.
-            ``defaults = "0.8"`` turns it on.
-        reasons_from: the points from which a column's shortfall is measured: its ``"average"`` over the training rows, as
-            under ``defaults = "0.8"``, or those of its ``"best"`` band.
         trend: the shape of each numeric column's points, as in :class:`~hansa.vertical.Binning`, unless ``binning`` states
-            another. ``defaults = "0.8"`` sets ``"auto"``, which allows at most one turn.
+            another. ``"auto"`` allows at most one turn.
     """
 
     points: float = 600.0
@@ -83,8 +79,6 @@ class PointSettings(RecordsSettings):
     reasons: int = 4
     bad_class: str | int | None = None
     _: KW_ONLY
-    whole_points: bool = True
-    reasons_from: ReasonOrigin = "average"
     trend: Trend = "auto"
 
     def __post_init__(self) -> None:
@@ -94,18 +88,12 @@ class PointSettings(RecordsSettings):
         validation.positive("Scorecard.odds", self.odds)
         validation.positive("Scorecard.pdo", self.pdo)
         validation.count("Scorecard.reasons", self.reasons, least=0)
-        validation.choice("Scorecard.reasons_from", self.reasons_from, get_args(ReasonOrigin))
         validation.choice("Scorecard.trend", self.trend, get_args(Trend))
 
     @property
     def factor(self) -> float:
         """The points per unit of the log odds."""
         return self.pdo / math.log(2)
-
-    @property
-    def departs_from_regression(self) -> bool:
-        """Whether the card does more than rescale the regression."""
-        return self.whole_points or self.reasons_from != "best" or self.trend != "none"
 
 
 class PointScale(Message, frozen=True, omit_defaults=True):
@@ -146,11 +134,11 @@ class Scale(NamedTuple):
 
     Args:
         slope, base: as in :class:`PointScale`.
-        remainder: with whole points, what is left of the constant once every feature has its ``base``, if this party adds
+        remainder: what is left of the constant once every feature has its ``base``, if this party adds
             it to its own features; otherwise 0.
         offset: at the guest, the score at even odds.
-        host_reference: at the guest, the points of all hosts' features together in their best bins, or on average, as
-            ``reasons_from`` says. A row's reason codes measure how far it falls short of that.
+        host_reference: at the guest, the average points of all hosts' features together. A row's reason codes measure how
+            far it falls short of that.
         notes: at the guest, what the user must know about the rounding.
     """
 
@@ -168,14 +156,12 @@ class _Summary(NamedTuple):
     Args:
         n_features: the number of features.
         constant: the log odds if every term is 0.
-        lowest, highest: the least and the most that the features can add to that. If reasons are measured from the
-            average, both hold what the features add on average.
+        average: what the features add to that on average.
     """
 
     n_features: float
     constant: float
-    lowest: float
-    highest: float
+    average: float
 
 
 # Agreeing on the scale
@@ -207,19 +193,10 @@ async def agree_on_scale(
 
 
 def _summarize(settings: PointSettings, terms: ModelTerms) -> _Summary:
-    """Return the summary of a party's terms, after any rounding."""
-    if settings.whole_points:
-        terms = _round_terms(terms, settings.factor)
-
-    if settings.reasons_from == "average":
-        average = _sum_averages(terms)
-        lowest = average
-        highest = average
-    else:
-        lowest = float(sum(feature_terms.min() for feature_terms in terms.by_bin))
-        highest = float(sum(feature_terms.max() for feature_terms in terms.by_bin))
-
-    return _Summary(n_features=float(len(terms.by_bin)), constant=terms.constant, lowest=lowest, highest=highest)
+    """Return the summary of a party's terms, after rounding."""
+    rounded = _round_terms(terms, settings.factor)
+    average = _sum_averages(rounded)
+    return _Summary(n_features=float(len(terms.by_bin)), constant=rounded.constant, average=average)
 
 
 def _round_terms(terms: ModelTerms, factor: float) -> ModelTerms:
@@ -269,7 +246,7 @@ async def _agree_as_guest(
     offset = settings.points - settings.factor * math.log(settings.odds)
 
     constant_points = offset + slope * (own.constant + hosts.constant)
-    base, remainder = _share_constant(constant_points, n_features, whole_points=settings.whole_points)
+    base, remainder = _share_constant(constant_points, n_features)
 
     # A guest that has only labels has no bins to which it could add the remainder, so the first host takes it.
     own_remainder = remainder if own.n_features else 0
@@ -278,8 +255,7 @@ async def _agree_as_guest(
         message = PointScale(model=model, slope=slope, base=base, remainder=host_remainder if position == 0 else 0)
         await me.send(host, message)
 
-    # Whether the lowest or the highest terms give the most points depends on the sign of the slope.
-    host_term_points = max(slope * hosts.lowest, slope * hosts.highest)
+    host_term_points = slope * hosts.average
     host_constant_points = base * hosts.n_features + host_remainder
 
     return Scale(
@@ -304,18 +280,13 @@ async def _receive_host_sums(me: Party, round: int, seconds: float) -> _Summary:
     return hosts
 
 
-def _share_constant(constant_points: float, n_features: float, *, whole_points: bool) -> tuple[float, int]:
-    """Return each feature's share of the constant's points, and the remainder that whole shares leave.
+def _share_constant(constant_points: float, n_features: float) -> tuple[float, int]:
+    """Return each feature's whole share of the constant's points, and the remainder that these shares leave.
 
-    >>> _share_constant(502.0, 4, whole_points=False)
-    (125.5, 0)
-    >>> _share_constant(501.2, 4, whole_points=True)
+    >>> _share_constant(501.2, 4)
     (125.0, 1)
     """
     share = constant_points / n_features
-    if not whole_points:
-        return share, 0
-
     whole_share = float(np.rint(share))
     remainder = int(np.rint(constant_points) - whole_share * n_features)
     return whole_share, remainder
@@ -323,9 +294,6 @@ def _share_constant(constant_points: float, n_features: float, *, whole_points: 
 
 def _note_coarse_rounding(settings: PointSettings, n_features: float) -> tuple[str, ...]:
     """Return a note if whole points are so coarse that they cost accuracy, and otherwise nothing."""
-    if not settings.whole_points:
-        return ()
-
     # Each feature adds a rounding error that is about uniform over one point, and so has the variance 1/12.
     deviation_in_points = math.sqrt(n_features / 12)
     deviation = deviation_in_points / settings.factor
@@ -416,9 +384,7 @@ def cut_at_deciles(settings: PointSettings, points: Array) -> Array:
         return points
 
     largest_step = settings.pdo / _CUTS_PER_PDO
-    decimals = -math.floor(math.log10(largest_step))
-    if settings.whole_points:
-        decimals = min(decimals, 0)
+    decimals = min(-math.floor(math.log10(largest_step)), 0)  # a score is a whole number
 
     deciles = np.quantile(points, np.arange(1, _SCORE_BANDS) / _SCORE_BANDS)
     cuts = np.unique(deciles.round(decimals))

@@ -52,13 +52,6 @@ async def conclude_scorecard(
     train, test = rows.divided(settings.test)
     test_bands = locate_bands(part.trained_on.bins, test.x, me.data.features)
 
-    if not (card.departs_from_regression or binning):
-        # The card only rescales the regression, so the test rows can be scored before the parties agree on the scale.
-        indicators = encode_woe(part.trained_on.bins, test_bands)
-        part, progress = await conclude(settings, me, part, train, test, outcome, test_features=indicators)
-        part = await _add_points(card, me, sum_indicators(part, trend="none", binning={}), train, settings.deadline)
-        return _add_deciles(card, part, test), progress
-
     part = await _add_points(card, me, sum_indicators(part, card.trend, binning), train, settings.deadline)
     terms = encode_woe(part.trained_on.bins, test_bands)
     part, progress = await conclude(settings, me, part, train, test, outcome, test_features=terms)
@@ -110,12 +103,11 @@ async def _add_points(
     # A mask must not be used twice, and the test rows' scores use the last epoch's number. The parties have just
     # trained the model together, so they need not compare its digest.
     scale = await agree_on_scale(card, me, terms, bad_class, b"", part.epoch + 1, seconds)
-    if card.whole_points:
-        part = convert_to_whole_points(part, terms, scale)
+    part = convert_to_whole_points(part, terms, scale)
 
-    points = PointTerms(scale.slope, scale.base, card.reasons, scale.offset, scale.host_reference)
-    if card.reasons_from != "best":
-        points = structs.replace(points, reasons_from=card.reasons_from)
+    points = PointTerms(
+        scale.slope, scale.base, card.reasons, scale.offset, scale.host_reference, reasons_from="average"
+    )
     return structs.replace(part, points=points, notes=[*part.notes, *scale.notes])
 
 
@@ -141,8 +133,7 @@ def _add_deciles(card: PointSettings, part: RegressionPart, test: Aligned) -> Re
     assert isinstance(scale, PointTerms)
     predictions = part.trained_on.test_predictions
     points = np.zeros(0) if predictions is None else scale.offset + scale.slope * _to_log_odds(predictions.array)
-    if card.whole_points:
-        points = np.rint(points)
+    points = np.rint(points)
 
     cuts = cut_at_deciles(card, points)
     deciles = np.searchsorted(cuts, points, side="right")

@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.plurals import format_count
 from hansa.core.tensor import Array
 from hansa.data.dataset import Dataset
@@ -128,7 +127,7 @@ def _describe_unusable(dataset: Dataset, key: Sequence[str], may_drop: bool) -> 
             if faults:
                 raise DataError(
                     f"{dataset.name}: the id in {_locate(dataset, row)} {faults[0]}; correct it or the plan's key, or"
-                    f' leave such rows out with missing=drop in the source or defaults = "{LATEST_EDITION}" in the plan'
+                    " leave such rows out with missing=drop in the source"
                 )
 
     if len(unusable) == len(ids):

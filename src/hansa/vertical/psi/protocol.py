@@ -136,10 +136,9 @@ class PSI(ReviewsIds, Protocol):
     share. With ``split``, it also marks the test rows.
 
     The number ``17.0`` matches ``17``, but an id that has lost digits in a spreadsheet, such as ``4.00123E+11``, is an
-    error. A row whose id is empty or unreadable is left out if the plan has ``defaults = "0.8"``, or if the source sets
-    ``missing`` to ``drop``, ``mean`` or ``keep``, and is an error otherwise. The owner sees the number of such rows
-    before the run. Placeholders such as ``unknown``, ``n/a`` or a repeated ``000000`` never match; list others in the
-    source's ``na_values``.
+    error. A row whose id is empty or unreadable is left out, unless the plan sets ``missing = "error"``. The owner sees
+    the number of such rows before the run. Placeholders such as ``unknown``, ``n/a`` or a repeated ``000000`` never match;
+    list others in the source's ``na_values``.
 
     Some spellings cannot be unified safely, such as ``030 123456`` and ``+49 30 123456``. A table's owner is therefore
     warned of country prefixes, leading zeros, separators, look-alike letters and damaged characters: before approval if
@@ -172,13 +171,13 @@ class PSI(ReviewsIds, Protocol):
             members; with ECDH the guest does not learn them either. A node's policy can require a higher minimum
             (``min_intersection``).
         duplicates: ``"refuse"`` rejects a table with duplicate ids; ``"first"`` uses the first row of each. With
-            ``"guest"``, which ``defaults = "0.8"`` sets for a training, several rows of the guest refer to one row of a
+            ``"guest"``, which is the default of a training, several rows of the guest refer to one row of a
             host, who learns their number. A prediction accepts the guest's duplicates unless this is ``"first"``.
         deadline: the timeout for each message, in seconds.
         split: how the intersection is split into training and test rows; see :class:`~hansa.vertical.Split`. The default is
             the split of the earlier runs that the plan names, or else a random one.
         split_key: ``"auto"`` holds out a row by a hash of its ID, or of its person or group, so that it keeps its part when
-            the tables grow. Validation rows are then chosen alike. ``defaults = "0.8"`` sets it. With ``"none"``, and for
+            the tables grow. Validation rows are then chosen alike. A plan sets it by default. With ``"none"``, and for
             folds and stratified splits, the row's place in the shared order decides.
     """
 
@@ -418,8 +417,8 @@ async def _query_unbalanced_lists(me: Party, settings: PSI, setup: IdLists) -> t
     id_digests, distinct_rows = await _hash_distinct_ids(me, settings)
     queried = id_digests
     if not setup.restored:
-        # Hashing normally *restores* an id that was saved as a float, so that 17.0 becomes 17. Lists that release 0.2.0
-        # published hold such an id as it was written, so the query must leave it as it is too.
+        # Hashing normally *restores* an id that was saved as a float, so that 17.0 becomes 17. These stored lists hold such
+        # an id as it was written, so the query must leave it as it is too.
         restore = False
         queried = await me.compute(hash_ids, me.data.train.ids, settings.key, restore)
 

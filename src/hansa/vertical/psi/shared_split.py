@@ -256,7 +256,7 @@ async def _exclude_seen_rows(
     """Return test rows on which the plan's feature selection was not fitted.
 
     ``is_test`` is None for the last rows of the shared order. Default test rows may have changed since the selection, with the
-    intersection, the fraction or the edition, and the rows that it saw then become training rows. A split that the user chose is
+    intersection, the fraction or the ``split_key``, and the rows that it saw then become training rows. A split that the user chose is
     never changed.
 
     Raises:
@@ -269,8 +269,8 @@ async def _exclude_seen_rows(
     if selection.seen is None:
         await _warn(
             me,
-            "the feature selection is from Hansa 0.3.0 or earlier, which fitted it on the test rows too, so the test"
-            " metrics are too good; run the selection again",
+            "the feature selection was fitted on the test rows too, so the test metrics are too good; run the selection"
+            " again",
         )
         return is_test
 

@@ -107,7 +107,7 @@ class IdLists(Resumable, frozen=True, omit_defaults=True):
         lists: each host's sorted tags, uint8 of shape (n, 16).
         salt: the salt of the setup run.
         key: the id normalization rules.
-        restored: whether the lists hold ``17.0`` as ``17``, which those of 0.2.0 do not.
+        restored: whether the lists hold ``17.0`` as ``17``, as all new lists do.
     """
 
     tag = "hansa.id-lists/1"

@@ -9,8 +9,8 @@ features, so that a row's score is the sum of the points of its bins:
 
     points_jb = (offset - factor * alpha) / m - factor * beta_j * WoE_jb
 
-With whole points, both terms are rounded, as :mod:`hansa.vertical.linear.point_scale` describes. The card is then the model:
-the first equation gives a row's log odds from its points.
+Both terms are rounded to whole points, as :mod:`hansa.vertical.linear.point_scale` describes. The card is then the model: the
+first equation gives a row's log odds from its points. A stored card whose points are not whole keeps them.
 
 Reference: Siddiqi, "Credit Risk Scorecards", Wiley 2006.
 """
@@ -76,8 +76,8 @@ class JointScore(msgspec.Struct, frozen=True):
 
     Args:
         offset: the score at even odds.
-        best_host_points: the most points that the features of all hosts can give together, or their average if the
-            card measures its reasons from that.
+        best_host_points: the average points of all hosts' features together, or their most if a stored card measures its
+            reasons from the best bins.
         bands: the distribution of the score.
     """
 
@@ -97,7 +97,7 @@ class ScorecardPart(HasTables, Resumable, frozen=True):
         reasons: the maximum number of reason codes for a row.
         held_out: the comparison of the model's held-out rows with its training rows.
         joint: what only the guest knows; None at a host.
-        reasons_from: the points of each feature from which its shortfall is measured.
+        reasons_from: the points of each feature from which its shortfall is measured. A new card has ``"average"``.
         woe: if the model has whole points, the WoE that they replace, for all bins in the order of the table.
     """
 

@@ -1,7 +1,7 @@
 """Scaling of a vertical logistic regression to a scorecard, in which each party gets the points of its own bins.
 
     host -> guest   masked, so that only the sums over all hosts are revealed: the number of its features, its constant,
-                    and what its features add to the log odds on average, or else at least and at most
+                    and what its features add to the log odds on average
     guest -> host   the points per unit of the log odds, and each feature's share of the constant
     host -> guest   its masked score of each row of the training, for the distribution of the score
 
@@ -23,7 +23,7 @@ from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
 from hansa.core.party import Party
 from hansa.core.patterns.progress import add_notes
-from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel, ThreatStatement
+from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel
 from hansa.core.protocol import (
     OBSERVER,
     Aggregation,
@@ -46,7 +46,7 @@ from hansa.vertical.engine.feature_bins import encode_woe, locate_all, tabulate_
 from hansa.vertical.engine.masked_scores import aggregate_scores
 from hansa.vertical.engine.receive import needed
 from hansa.vertical.engine.stability import compute_stability_index
-from hansa.vertical.linear.model import ReasonOrigin, RegressionPart
+from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.linear.point_scale import (
     ModelTerms,
     PointScale,
@@ -60,38 +60,18 @@ from hansa.vertical.scorecard.card import JointScore, ScoreBands, ScorecardPart
 from hansa.vertical.scorecard.drift import Distribution, PopulationStability
 
 THREAT_MODEL: Final = ThreatModel(
-    "Semi-honest parties. The guest learns the number of the hosts' features, the average of their summed points (with"
-    ' ``reasons_from = "best"``, the range instead), and that sum for every training and test row, as in'
-    " ``joint_prediction``. A host learns which class is bad, and its features' share of the intercept, which suggests the"
-    " class frequency. No label, table of points or bin count leaves a party. Every node can fetch the population"
-    " stability index of the score.",
-    statements=(
-        ThreatStatement(
-            "Without ``whole_points``, a sum has so many digits that it usually fits only one combination of the hosts'"
-            " bins. The guest knows the weight of evidence of these bins from the feature selection, so it can solve the"
-            " sums for the hosts' coefficients and every bin of each row, though not for the names or bounds of these.",
-            when=lambda run: not run.component.whole_points,
-        ),
-        ThreatStatement(
-            "With ``whole_points``, a sum still narrows down a person's bins, and it determines them if the hosts have few"
-            " features, if the sum is extreme, or if ``pdo`` is so large that few combinations share a sum. The regression"
-            " itself stays unrounded: its scores of its test rows, and any prediction that names it instead of the card,"
-            " usually give every bin of a row.",
-            when=lambda run: run.component.whole_points,
-        ),
-    ),
+    "Semi-honest parties. The guest learns the number of the hosts' features, the average of their summed points, and"
+    " that sum for every training and test row, as in ``joint_prediction``. A host learns which class is bad, and its"
+    " features' share of the intercept, which suggests the class frequency. No label, table of points or bin count leaves"
+    " a party. Every node can fetch the population stability index of the score. A sum of whole points still narrows down a"
+    " person's bins, and it determines them if the hosts have few features, if the sum is extreme, or if ``pdo`` is so"
+    " large that few combinations share a sum. The regression itself stays unrounded: its scores of its test rows, and any"
+    " prediction that names it instead of the card, usually give every bin of a row.",
     reveals=(
-        Leak(
-            f"{THE_GUEST} sees the hosts' unrounded points for each shared person, and one such score usually gives away"
-            " that person's bin in every column of the hosts",
-            Harm.RECORDS,
-            when=lambda run: not run.component.whole_points,
-        ),
         Leak(
             f"{THE_GUEST} sees the hosts' total of whole points for each shared person, which narrows down that person's"
             " bins, and can give them away if the hosts have few columns",
             Harm.INFERENCE,
-            when=lambda run: run.component.whole_points,
         ),
         Leak(f"{EACH_HOST} learns roughly how frequent the outcome is", Harm.SITE),
     ),
@@ -133,10 +113,6 @@ class Scorecard(Protocol):
         reasons: the maximum number of reason codes for a predicted row.
         bad_class: the class that lowers the score. None takes 1, or the second of two named classes if it is the rarer.
         deadline: the timeout for each message, in seconds.
-        whole_points: whether each bin has whole points, so that many combinations of a host's bins give the same score.
-            ``defaults = "0.8"`` turns it on.
-        reasons_from: the points from which a feature's shortfall is measured: its ``"average"`` over the training rows, as
-            under ``defaults = "0.8"``, or those of its ``"best"`` bin.
     """
 
     uses = frozenset()
@@ -149,8 +125,6 @@ class Scorecard(Protocol):
     reasons: int = 4
     bad_class: str | int | None = None
     deadline: float = 600.0
-    whole_points: bool = True
-    reasons_from: ReasonOrigin = "average"
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -160,15 +134,7 @@ class Scorecard(Protocol):
     @property
     def scale(self) -> PointSettings:
         """The settings that a regression's ``scorecard`` has too."""
-        return PointSettings(
-            self.points,
-            self.odds,
-            self.pdo,
-            self.reasons,
-            self.bad_class,
-            whole_points=self.whole_points,
-            reasons_from=self.reasons_from,
-        )
+        return PointSettings(self.points, self.odds, self.pdo, self.reasons, self.bad_class)
 
     def requirements(self) -> Requirements:
         return Requirements(data_options=("missing", "weight", "split_by", "inputs.model"))
@@ -310,25 +276,22 @@ async def _scale_model(protocol: Scorecard, me: Party, local: _Local) -> Scoreca
     )
 
     card = ScorecardPart(
-        model=local.model,
+        model=convert_to_whole_points(local.model, local.terms, scale),
         slope=scale.slope,
         base=scale.base,
         coefficients=local.coefficients,
         reasons=protocol.reasons,
         held_out=PopulationStability(local.distributions),
-        reasons_from=protocol.reasons_from,
+        reasons_from="average",
+        woe=Tensor(tabulate_bins(local.model.trained_on.bins)["woe"]),
     )
-    if protocol.whole_points:
-        woe = Tensor(tabulate_bins(card.features)["woe"])
-        card = structs.replace(card, model=convert_to_whole_points(local.model, local.terms, scale), woe=woe)
 
     own_scores = card.model.scores(encode_woe(card.features, local.bins))
     scores = await aggregate_scores(me, own_scores, _SCORES_ROUND, protocol.deadline)
     if scores is None or bad_class is None:
         return card
 
-    points = scores if protocol.whole_points else scale.offset + scale.slope * scores
-    bands = _divide_into_bands(protocol, local, points, bad_class)
+    bands = _divide_into_bands(protocol, local, scores, bad_class)
 
     training_rows, test_rows = bands.rows.array
     metrics = {"score_stability_index": compute_stability_index(training_rows, test_rows)} if test_rows.any() else {}

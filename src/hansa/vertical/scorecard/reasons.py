@@ -2,7 +2,7 @@
 
 A feature's *shortfall* is its average points over the training rows, less the points of the row's bin. The reasons of a
 row are the features with the largest positive shortfalls. This is one of the methods in the official interpretation of
-Regulation B (12 CFR 1002.9(b)(2), comment 5). With ``reasons_from = "best"``, the feature's best bin replaces its average.
+Regulation B (12 CFR 1002.9(b)(2), comment 5). A stored card may record that it measures from the best bin instead.
 
 The guest knows its own shortfalls. From the score it also knows the hosts' total shortfall, which normally counts as one
 reason that bears their names. Only a host that the plan lists in ``share_reasons`` sends its own reasons:

@@ -52,7 +52,7 @@ class OwnSplits(Resumable, frozen=True):
         trained_on: the hosts and the party's features.
         before: a host's previous checkpoint; see :class:`~hansa.vertical.engine.checkpoint.Resumable`.
         numbers, salt: with the OT backend, a host's punctured PRF keys and their salt; dropped when training ends.
-        float64: true if the bins were fitted to unrounded features; unset in a part of 0.2.0, which reads float32.
+        float64: true if the bins were fitted to unrounded features; unset in a stored part that reads float32.
     """
 
     tag = "hansa.own-splits/2"

@@ -128,8 +128,7 @@ class _PPRFSender:
     def derive(state: bytes, host: str, rows: int, bins: FilledBins) -> _PPRFSender:
         """Derive a host's seed and salt from :attr:`OTGuest.saved_state`."""
         seed = subkey(state[:_SEED_BYTES], host)
-        salt_seed = state[_SEED_BYTES:]
-        salt = subkey(salt_seed, host) if salt_seed else b""  # a checkpoint of 0.2.0 has none
+        salt = subkey(state[_SEED_BYTES:], host)
         return _PPRFSender(seed, rows, bins, salt)
 
     @cached_property
@@ -162,7 +161,7 @@ class OTGuest:
     For each decision tree, call :meth:`send_gradients` once, and then :meth:`recover_histograms` for each reply of a host.
 
     Args:
-        saved_state: the 32-byte seed of the masks, then that of the salts, which 0.2.0 lacks; part of the checkpoint.
+        saved_state: the 32-byte seed of the masks, then that of the salts; part of the checkpoint.
         senders: the GGM trees for each host.
     """
 

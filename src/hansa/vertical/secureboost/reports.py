@@ -36,7 +36,7 @@ async def report_last_round(
     if part.best_test_scores is not UNSET:
         scores = part.best_test_scores.array
         assessed_round = best_round
-    elif best_round != part.rounds:  # a checkpoint of 0.5.0 or earlier lacks the best round's scores
+    elif best_round != part.rounds:  # a stored checkpoint may lack the best round's scores
         caveats.append(f"it is that of round {assessed_round}, since the run resumed after its best round")
 
     notes = []

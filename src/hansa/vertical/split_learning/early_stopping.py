@@ -3,7 +3,7 @@
 The parties agree on the validation rows, or else take the last training rows of the shared order. After each epoch:
 
     host -> guest   the embeddings of the validation rows, protected like all others
-    guest -> host   whether their loss is the lowest so far or, with ``prefer_larger``, not clearly above it
+    guest -> host   whether their loss is the lowest so far, or not clearly above it
 
 From those answers every party knows the best epoch, keeps its own weights of it, and stops ``patience`` epochs later.
 
@@ -122,33 +122,32 @@ class WeightAverage:
         return Params(np.asarray(blended, earlier.flat.dtype), earlier.layout)
 
 
-def make_stopping_rule(protocol: Any, shard: Shard, validation: Aligned) -> StoppingRule | None:
-    """Return the guest's rule for its validation rows; None if only the lowest loss counts."""
-    if not protocol.prefer_larger:
-        return None
-
+def make_stopping_rule(protocol: Any, shard: Shard, validation: Aligned) -> StoppingRule:
+    """Return the guest's rule for its validation rows."""
     is_classifier = get_learner_facts(protocol.top).loss == "cross_entropy"
     return StoppingRule(count_people(shard, validation.rows), is_log_likelihood=is_classifier)
 
 
-def is_preferred(latest: EpochModel, best: EpochModel | None, rule: StoppingRule | None) -> bool:
+def is_preferred(latest: EpochModel, best: EpochModel | None, rule: StoppingRule) -> bool:
     """Return whether the latest epoch replaces the best one so far."""
     lowest_loss = None if best is None else best.get_lowest_loss()
     if lowest_loss is None or latest.loss is None:
         return True
-    return latest.loss < lowest_loss if rule is None else rule.is_near_best(latest.loss, lowest_loss)
+    return rule.is_near_best(latest.loss, lowest_loss)
 
 
 async def agree_on_best(
-    me: Party, latest: EpochModel, best: EpochModel | None, deadline: float, *, rule: StoppingRule | None = None
+    me: Party, latest: EpochModel, best: EpochModel | None, deadline: float, *, rule: StoppingRule | None
 ) -> EpochModel:
     """Return the better of the latest epoch and the best one before it. The guest decides, and tells the hosts.
+
+    Only the guest has a ``rule``.
 
     Raises:
         MessageError: the guest rejects the first epoch, which leaves none to keep.
     """
     (guest,) = me.roster["guest"]
-    if me.name == guest:
+    if rule is not None:
         is_best = is_preferred(latest, best, rule)
         await broadcast(me, me.roster["host"], EpochVerdict(latest.epoch, is_best))
     else:

@@ -32,7 +32,6 @@ from hansa.config import schema, validation
 from hansa.config.settings import coerce_fields
 from hansa.core.assessment import Assessment
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Feature, Requirements, get_capabilities
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
@@ -51,6 +50,7 @@ from hansa.learners import MLP
 from hansa.learners.evaluation.metric_checks import note_withheld
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.optimizers import Adam, Optimizer, learning_rate
+from hansa.migrations.stored_plan import upgrade_protocol
 from hansa.vertical.engine import checkpoint, masked_scores
 from hansa.vertical.engine.aligned_labels import decode_integer_targets, randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment
@@ -183,7 +183,7 @@ class NetworkPart(Resumable, frozen=True):
     trained_on: TrainedOn
     labels: Tensor | None
     before: NetworkPart | None = None
-    # A further field would be the 16th, which changes the MessagePack header and thus the digest of released parts.
+    # A further field would be the 16th, which changes the MessagePack header and thus the digest of stored parts.
 
     @property
     def target(self) -> Tensor | None:
@@ -214,7 +214,8 @@ class NetworkPart(Resumable, frozen=True):
             ConfigError: one of its models has no importable name.
         """
         errors: list[tuple[str, str]] = []
-        protocol = schema.read(SplitLearning, json.loads(self.settings), "", lambda *error: errors.append(error))
+        settings = upgrade_protocol(json.loads(self.settings))
+        protocol = schema.read(SplitLearning, settings, "", lambda *error: errors.append(error))
         if not isinstance(protocol, SplitLearning):
             raise ConfigError(f"cannot load this part of a split network: {errors[0][1]}")
         return protocol
@@ -288,15 +289,14 @@ class SplitLearning(ValuesHosts):
         align: the PSI protocol that aligns the rows, unless an earlier run did.
         deadline: the timeout for each message, in seconds.
         validation_fraction: the fraction of the training rows held out for early stopping; 0 runs all epochs.
-            ``defaults = "0.8"`` sets it. All parties keep their averaged weights of the epoch with the lowest validation loss.
-        patience: stop after this many epochs without a lower validation loss.
-        prefer_larger: whether a later epoch counts as the best while the validation rows cannot tell it from the one with
-            the lowest loss; see :mod:`hansa.learners.training.stopping`. ``defaults = "0.8"`` sets it.
+            All parties keep their averaged weights of the last epoch that the validation rows cannot tell from the one
+            with the lowest loss; see :mod:`hansa.learners.training.stopping`.
+        patience: stop this many epochs after that one.
         ridge: adds ``ridge / (2 n)`` times the squared norm of all parameters to the mean loss, for n training rows, but
             at least 500, so the penalty shrinks as the table grows. A feature with two values is then scaled by half
-            their distance instead of its standard deviation. ``defaults = "0.8"`` sets it for the built-in MLPs.
+            their distance instead of its standard deviation. A plan sets it to 10 for the built-in MLPs.
         compress_outliers: let a feature grow only logarithmically beyond three standard deviations from its mean, in
-            training and prediction. ``defaults = "0.8"`` sets it with ``ridge``. Turn it off if the target is
+            training and prediction. A plan turns it on for the built-in MLPs. Turn it off if the target is
             proportional to a heavy-tailed feature.
     """
 
@@ -326,7 +326,6 @@ class SplitLearning(ValuesHosts):
     patience: int = field(default=20, repr=False)
     ridge: float = field(default=0.0, repr=False)
     compress_outliers: bool = field(default=False, repr=False)
-    prefer_larger: bool = field(default=False, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -530,9 +529,6 @@ async def _announce_stopping(me: Party, protocol: SplitLearning, fit: Aligned, v
     elif fit.labelled and protocol.patience != SplitLearning().patience:
         note = RoundNote("", "patience has no effect without validation_fraction")
         await me.send(OBSERVER, add_notes(Progress(0, {}), [note]))
-    elif fit.labelled and protocol.prefer_larger:
-        note = RoundNote("", "prefer_larger has no effect without validation_fraction")
-        await me.send(OBSERVER, add_notes(Progress(0, {}), [note]))
 
 
 def _has_ended(protocol: SplitLearning, part: NetworkPart, *, is_validated: bool) -> bool:
@@ -625,14 +621,10 @@ def _describe_ending(protocol: SplitLearning, outcome: _EpochOutcome, metrics: M
     if protocol.validation_fraction:
         if outcome.model_epoch == protocol.epochs:
             return "the last epoch is kept, and more epochs may improve the model"
-        reason = "which the validation rows chose" if protocol.prefer_larger else "which has the lowest validation loss"
-        return f"early stopping keeps epoch {outcome.model_epoch}, {reason}"
+        return f"early stopping keeps epoch {outcome.model_epoch}, which the validation rows chose"
 
     if metrics.get("test_loss", 0.0) > 2 * metrics.get("train_loss", np.inf) > 0:
-        return (
-            "the test loss is more than twice the training loss; against overfitting, set validation_fraction, as"
-            f' defaults = "{LATEST_EDITION}" does'
-        )
+        return "the test loss is more than twice the training loss; against overfitting, raise validation_fraction"
     return ""
 
 
@@ -852,7 +844,8 @@ def init_part(
         optimizer_state = optimizer_step.start(protocol.optimizer, model.flat[None])
         slots.append([Tensor(slot) for slot in optimizer_state])
 
-    settings = json.dumps(schema.write(protocol, False), default=str)
+    # The part states every setting, so that a later change of a default cannot change its network.
+    settings = json.dumps(schema.write(protocol, defaults=True), default=str)
     labels = Tensor(train.y) if train.labelled else None
     trained_on = msgspec.structs.replace(trained_on, target=None if target is None else Tensor(target))
 

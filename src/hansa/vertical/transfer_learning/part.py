@@ -66,7 +66,7 @@ class TableSchema(msgspec.Struct, frozen=True):
 
 
 class TransferPart(Resumable, frozen=True):
-    """A party's logistic regression on its own features. A part of 0.4.0 or earlier is a network with a hidden layer.
+    """A party's logistic regression on its own features. A stored part may instead be a network with a hidden layer.
 
     Args:
         epoch: 1, or the number of steps that the network has completed.

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, final
 
 from hansa.config import validation
-from hansa.config.settings import coerce_fields, read_settings
+from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.party import Party
@@ -34,7 +34,6 @@ from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, Th
 from hansa.core.protocol import Aggregation, Protocol, ProtocolFacts, Role, VerticalFacts, sent_by
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
-from hansa.learners.optimizers import Adam, Optimizer
 from hansa.vertical.engine import checkpoint
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.receive import needed
@@ -75,7 +74,6 @@ THREAT_MODEL: Final = ThreatModel(
 _DEFAULT_L2: Final = 0.05
 _MIN_L2: Final = 1e-5
 """Without any penalty, a regression on separable or collinear features would have no unique solution."""
-_NETWORK_SETTINGS: Final = ("epochs", "width", "alignment_loss_weight", "optimizer")
 
 
 @final
@@ -106,8 +104,6 @@ class TransferLearning(Protocol):
     True
 
     Args:
-        epochs, width, alignment_loss_weight, optimizer: have no effect, and draw a warning. Plans for the network of 0.4.0
-            and earlier may have them.
         l2: scales the ridge penalties on the weights of the standardized features. The default suits any size of the overlap,
             because the penalty of the last fit also adapts to the data.
         label_share: the weight of the guest's label in the target of the host's last fit, in [0, 1]. The remainder is the
@@ -125,12 +121,8 @@ class TransferLearning(Protocol):
     uses = frozenset()
     reads_float64 = True
 
-    epochs: int = 40
-    width: int = 4
-    alignment_loss_weight: float = 0.01
     l2: float = _DEFAULT_L2
     label_share: float = 1.0
-    optimizer: Optimizer = field(default_factory=lambda: Adam(0.05))
     label_epsilon: float | None = None
     test: float = 0.2
     align: PSI = field(default_factory=PSI)
@@ -141,12 +133,7 @@ class TransferLearning(Protocol):
     def __post_init__(self) -> None:
         coerce_fields(self)
         check_split("TransferLearning", self.align.split, test=self.test, label_epsilon=self.label_epsilon)
-        for setting in ("epochs", "width"):
-            validation.count(f"TransferLearning.{setting}", getattr(self, setting))
-
-        for setting in ("alignment_loss_weight", "l2"):
-            validation.not_negative(f"TransferLearning.{setting}", getattr(self, setting))
-
+        validation.not_negative("TransferLearning.l2", self.l2)
         validation.choice("TransferLearning.scheme", self.scheme, ("paillier", "textbook-paillier", "okamoto-uchiyama"))
         validation.choice("TransferLearning.security_level", self.security_level, ("112-bit", "128-bit", "toy"))
         validation.in_unit("TransferLearning.test", self.test, one=False)
@@ -170,13 +157,7 @@ class TransferLearning(Protocol):
         return () if self.label_epsilon else (labels,)
 
     def requirements(self) -> Requirements:
-        reason = "because TransferLearning solves a regression exactly, and trains no network"
-        ignored = {}
-        for name, setting in read_settings(self, *_NETWORK_SETTINGS).items():
-            if not setting.is_default:
-                ignored[name] = f"{name} = {setting.value} has no effect, {reason}; remove it"
-
-        return Requirements(data_options=[*ALIGNMENT_OPTIONS, "split_by"], ignored_settings=ignored)
+        return Requirements(data_options=[*ALIGNMENT_OPTIONS, "split_by"])
 
     def terms(self) -> Terms:
         return Terms(1, max(self.deadline, self.align.deadline), common=self.align.min_intersection)
