@@ -119,13 +119,13 @@ def test_indicators_of_all_other_wards_isolate_a_small_one():
         pool(POOLED, [two_wards], [make_site(20, 30, 4)])
 
 
-def test_model_needs_ten_rows_per_parameter():
-    supports = [replace(ALL_ROWS, parameters=4)]
-    sums = {"gradient": np.ones(4)}
+def test_model_needs_a_little_over_three_rows_per_parameter():
+    supports = [replace(ALL_ROWS, parameters=13)]
+    sums = {"gradient": np.ones(13)}
     site = make_site(20)
 
     assert POOLED.release(sums, supports, site, pool(POOLED, supports, [site, site])).sums["gradient"].all()
-    with pytest.raises(PolicyRefused, match="does not allow 4 parameters for 39 complete rows; use at most 3"):
+    with pytest.raises(PolicyRefused, match="does not allow 13 parameters for 39 complete rows; use at most 12"):
         POOLED.release(sums, supports, site, pool(POOLED, supports, [site, make_site(19)]))
 
 

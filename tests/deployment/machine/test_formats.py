@@ -71,7 +71,7 @@ def test_only_a_full_disk_suggests_making_room(home):
 
 @pytest.mark.parametrize(
     ("marker", "message"),
-    [("hansa.home/3", r"newer Hansa \(format hansa.home/3, this one knows hansa.home/2\)"), ("x/1", "unknown format")],
+    [("hansa.home/4", r"newer Hansa \(format hansa.home/4, this one knows hansa.home/3\)"), ("x/1", "unknown format")],
 )
 def test_other_home_format_is_rejected(home, marker, message):
     (home / "identity" / "format").write_text(marker)

@@ -13,7 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hansa.config.spellings import renames_of
-from hansa.core.disclosure import DisclosureRules
 from hansa.deployment.guard.policy import Policy, Required
 from hansa.deployment.machine.settings import (
     HubLimits,
@@ -52,19 +51,7 @@ def test_templates_load(tmp_path: Path) -> None:
 def test_node_template_shows_defaults() -> None:
     settings = parse(NodeSettings, template_node(), PATH)
     assert replace(settings, policy=Policy()) == NodeSettings()
-    assert replace(settings.policy, protocols=(), learners=()) == Policy(
-        published_constructions_only=True,
-        trust_hub=False,
-        check_every_delta=True,
-        allow_evaluation=True,
-        allow_checkpoints=True,
-        allow_vertical_models=True,
-        allow_split_learning=False,
-        allow_okamoto_uchiyama=True,
-        allow_shared_noise=True,
-        hold_retraining=True,
-        disclosure=DisclosureRules(max_parameters_per_row=0.33, hide_empty_cells=False, check_implied_counts=False),
-    )
+    assert replace(settings.policy, protocols=(), learners=()) == Policy()
 
 
 @pytest.mark.parametrize(

@@ -424,7 +424,7 @@ def test_max_epsilon_requires_plan_budget_within_limit() -> None:
     plan = load_plan(BUDGETED + "[privacy]\nepsilon = 3.0")  # five rounds cost epsilon 2.26
     assert "max_epsilon = 2 does not allow an epsilon of 2.26" in refusal(limited, plan)
     assert "2.26" in refusal(replace(ALLOWING, max_epsilon={"*": 2.0}), plan)
-    check(replace(ALLOWING, max_epsilon={"hearts": 2.3, "*": 0.1}), plan, request(plan))
+    check(replace(ALLOWING, max_epsilon={"hearts": 2.3, "*": 0.1}, trust_hub=True), plan, request(plan))
     large_population = load_plan(BUDGETED + "[privacy]\nepsilon = 3.0\npopulation = 100")  # a low sampling rate
     assert "assumes 100 sites with data, but the run has 4" in refusal(limited, large_population)
     large_delta = load_plan(BUDGETED + "[privacy]\nepsilon = 3.0\ndelta = 0.5")  # a vacuous guarantee

@@ -31,7 +31,8 @@ from hansa.vertical import (
 )
 
 ALL = ("*",)
-OPEN = Policy(protocols=ALL, learners=ALL, submitters=ALL, data=ALL, min_parties=1)
+OPEN = Policy(protocols=ALL, learners=ALL, submitters=ALL, data=ALL, min_parties=1, published_constructions_only=False)
+"""It admits Hansa's own constructions, which vertical protocols use by default."""
 KEYED = (SecureBoost, VerticalRegression, InformationValue, JointCorrelation, FeatureSelection, TransferLearning)
 FINGERPRINT = "3f1a 9c02 77be 0d41 a6c8 5e93 b210 48df"
 
@@ -246,12 +247,12 @@ def test_max_epsilon_credits_no_noise_that_a_distrusted_hub_controls():
 
     limit, peers = {"max_epsilon": {"loans": 8.0}}, {"lab": FINGERPRINT}
     distributed, central = private(), private(aggregation=hs.clip(1.0) | hs.mean("uniform"))
-    assert not judge(distributed, 20, **limit) and not judge(central, 20, **limit)
-    assert "could invent" in judge(distributed, 20, trust_hub=False, **limit)
-    assert not judge(distributed, 20, trust_hub=False, peers=peers, **limit)
-    assert "noise that the hub adds" in judge(central, 20, trust_hub=False, peers=peers, **limit)
-    assert not judge(private("example"), 20, trust_hub=False, **limit)
+    assert not judge(distributed, 20, trust_hub=True, **limit) and not judge(central, 20, trust_hub=True, **limit)
+    assert "could invent" in judge(distributed, 20, **limit)
+    assert not judge(distributed, 20, peers=peers, **limit)
+    assert "noise that the hub adds" in judge(central, 20, peers=peers, **limit)
+    assert not judge(private("example"), 20, **limit)
 
     paillier = private(aggregation=hs.clip(1.0) | hs.encrypted_sum(scheme="paillier"))
-    assert not judge(paillier, 20, peers=peers, **limit)
-    assert "inside a Paillier sum" in judge(paillier, 20, trust_hub=False, peers=peers, **limit)
+    assert not judge(paillier, 20, trust_hub=True, peers=peers, **limit)
+    assert "inside a Paillier sum" in judge(paillier, 20, peers=peers, **limit)

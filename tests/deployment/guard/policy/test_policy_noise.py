@@ -14,8 +14,7 @@ from hansa.horizontal import FederatedGBDT
 from hansa.learners import BoostedTrees, Softmax
 from hansa.privacy import PrivacyBudget
 
-OLD = Policy(protocols=("*",), learners=("*",), submitters=("*",), data=("*",), min_rows=10)
-NEW = replace(OLD, disclosure=DisclosureRules(), check_every_delta=True)
+POLICY = Policy(protocols=("*",), learners=("*",), submitters=("*",), data=("*",), min_rows=10)
 
 
 def make_query(aggregation=None, **settings):
@@ -32,10 +31,10 @@ def find_refusal(policy, plan, given=None):
 
 
 def test_strong_record_level_noise_replaces_min_rows():
-    assert find_refusal(NEW, make_query(record_level_dp=RecordLevelDP(10.0, 1e-5))) == ""
+    assert find_refusal(POLICY, make_query(record_level_dp=RecordLevelDP(10.0, 1e-5))) == ""
 
 
-@pytest.mark.parametrize("policy", [OLD, NEW])
+@pytest.mark.parametrize("policy", [POLICY, replace(POLICY, check_every_delta=False)])
 @pytest.mark.parametrize(
     ("epsilon", "delta", "cause"),
     [(10.0, 0.999, "a delta of 0.999"), (1.0, 2e-5, "a delta of 2e-05"), (10.5, 1e-6, "an epsilon of 10.5")],
@@ -49,14 +48,14 @@ def test_weak_record_level_noise_is_refused_with_a_remedy(policy, epsilon, delta
 def test_refusal_of_exact_event_times_first_asks_for_a_grid():
     protocol = Analysis(query=Survival("days"), min_rows=10)
     plan = hs.Plan(protocol, aggregation=hs.clip(1.0) | hs.secure_sum())
-    assert "computed from single rows; give a survival query a grid" in find_refusal(NEW, plan)
-    assert "survival" not in find_refusal(replace(NEW, min_rows=20), make_query())
+    assert "computed from single rows; give a survival query a grid" in find_refusal(POLICY, plan)
+    assert "survival" not in find_refusal(replace(POLICY, min_rows=20), make_query())
 
 
 def test_owner_may_accept_a_larger_delta_or_single_rows():
     plan = make_query(record_level_dp=RecordLevelDP(1.0, 1e-4))
-    assert find_refusal(replace(NEW, max_delta=1e-4), plan) == ""
-    assert find_refusal(replace(OLD, min_rows=1), plan) == ""
+    assert find_refusal(replace(POLICY, max_delta=1e-4), plan) == ""
+    assert find_refusal(replace(POLICY, min_rows=1, check_every_delta=False), plan) == ""
 
 
 @pytest.mark.parametrize(
@@ -68,17 +67,17 @@ def test_owner_may_accept_a_larger_delta_or_single_rows():
     ],
 )
 def test_noise_stage_does_not_get_past_min_rows(aggregation, cause):
-    assert cause in find_refusal(OLD, make_query(aggregation()))
+    assert cause in find_refusal(POLICY, make_query(aggregation()))
 
 
 def test_shared_noise_counts_unless_the_node_trusts_no_one():
-    plan = make_query(hs.clip(100.0) | hs.skellam(20.0) | hs.secure_sum())
-    site_scope = replace(NEW, disclosure=DisclosureRules(scope="site"))
+    plan = make_query(hs.clip(100.0) | hs.skellam(20.0, rdp_only=True) | hs.secure_sum())
+    site_scope = replace(POLICY, disclosure=DisclosureRules(scope="site"))
 
-    assert find_refusal(NEW, plan) == ""
+    assert find_refusal(POLICY, plan) == ""
     assert "listed peers" in find_refusal(site_scope, plan)
     assert find_refusal(replace(site_scope, peers={"b": "ab" * 16}), plan) == ""
-    assert "min_rows" in find_refusal(NEW, plan, given=summary_of(plan))  # a summary has no claims
+    assert "min_rows" in find_refusal(POLICY, plan, given=summary_of(plan))  # a summary has no claims
 
 
 def test_weak_noise_does_not_exempt_boosting_from_the_checker():
@@ -86,12 +85,15 @@ def test_weak_noise_does_not_exempt_boosting_from_the_checker():
         protocol = FederatedGBDT(rounds=2, record_level_dp=RecordLevelDP(epsilon), ranges=((0.0, 100.0),))
         return hs.Plan(protocol, BoostedTrees(), hs.clip(1e9) | hs.secure_sum())
 
-    assert "an epsilon of 1000" in find_refusal(NEW, make_plan(1000.0))
-    assert find_refusal(NEW, make_plan(1.0)) == ""
-    assert find_refusal(OLD, make_plan(1000.0)) == ""  # it checks no histogram, so it relies on no noise
+    assert "an epsilon of 1000" in find_refusal(POLICY, make_plan(1000.0))
+    assert find_refusal(POLICY, make_plan(1.0)) == ""
+
+    # A node that checks no histogram relies on no noise.
+    unchecked = replace(POLICY, disclosure=DisclosureRules(check_training=False))
+    assert find_refusal(unchecked, make_plan(1000.0)) == ""
 
 
-def test_max_delta_bounds_training_without_a_budget_on_a_new_home():
+def test_max_delta_bounds_training_without_a_budget():
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=3), Softmax(), privacy=PrivacyBudget(1.0, 0.9, "example"))
-    assert "max_delta = 1e-05 does not allow a delta of 0.9" in find_refusal(NEW, plan)
-    assert find_refusal(OLD, plan) == ""
+    assert "max_delta = 1e-05 does not allow a delta of 0.9" in find_refusal(POLICY, plan)
+    assert find_refusal(replace(POLICY, check_every_delta=False), plan) == ""

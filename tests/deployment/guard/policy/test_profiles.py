@@ -29,10 +29,6 @@ def test_one_word_in_a_new_file_selects_the_trusted_profile():
     assert "profile" in list_relaxed_settings(Policy(), policy)
 
 
-def test_checked_profile_gives_an_older_home_all_rules():
-    assert Policy(profile="checked").disclosure == DisclosureRules() != Policy().disclosure
-
-
 @pytest.mark.parametrize(
     "settings",
     [
@@ -50,7 +46,7 @@ def test_private_profile_leaves_no_dataset_without_a_budget(settings):
     ("policy", "name"),
     [
         (Policy(), "Training"),
-        (Policy(), "Trusted"),
+        (Policy(profile="trusted"), "Trusted"),
         (Policy(profile="checked", disclosure=DisclosureRules(check_training=False)), "Trusted"),
         (Policy(profile="checked", min_rows=1), "Unchecked"),
         (Policy(profile="private", max_epsilon={"*": 2.0}), "Private"),
