@@ -16,8 +16,9 @@ from hansa.privacy.renyi_filter import Expense
 POLICY = Policy(protocols=("fedavg", "analysis"), learners=("softmax",), submitters=("ada",), data=("hearts",))
 TERMS = hs.FedAvg(rounds=2, cohort=4, quorum=1.0).terms()
 DIGEST = "a" * 64
-TRAINING = PlanSummary(DIGEST, "fedavg", "softmax", (StageSummary("gaussian", {"noise_multiplier": 2.0}),), True, TERMS)
-QUERY = PlanSummary(DIGEST, "analysis", "", (), True, TERMS, question="ages", rests_on=5)
+NOISE = StageSummary("gaussian", {"noise_multiplier": 2.0})
+TRAINING = PlanSummary(DIGEST, "fedavg", "softmax", (NOISE,), True, TERMS, safeguards=Safeguards(1.0))
+QUERY = PlanSummary(DIGEST, "analysis", "", (), True, TERMS, question="ages", rests_on=5, safeguards=Safeguards(1.0))
 
 
 def make_summary(**safeguards):

@@ -2,16 +2,13 @@
 
 from dataclasses import replace
 from itertools import combinations
-from pathlib import Path
 
 import pytest
 
 import hansa as hs
 from hansa.config.stability import load_evidence
-from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.guard.policy import PolicyRule, Required, RunRequest, list_obstacles
-from hansa.deployment.machine.settings import NodeSettings, load_new_node_policy, template_node
-from hansa.deployment.machine.settings import parse as parse_settings
+from hansa.deployment.machine.settings import load_new_node_policy
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.plan import parse
 
@@ -80,12 +77,6 @@ def test_code_needs_its_own_entry():
 ECDH = hs.vertical.PSI(method="ecdh")
 
 
-def load_edition(edition):
-    text = template_node().replace(f'defaults = "{LATEST_EDITION}"', f'defaults = "{edition}"')
-    policy = parse_settings(NodeSettings, text, Path("node.toml"), will_join=True).policy
-    return replace(policy, submitters=("ada",), data=("rows",))
-
-
 def list_vertical_settings(policy, protocol):
     summary = summary_of(hs.Plan(protocol))
     request = RunRequest("run", summary.digest, "ada", "rows", ("guest", "host"), "hub" if summary.served else "")
@@ -93,18 +84,19 @@ def list_vertical_settings(policy, protocol):
 
 
 @pytest.mark.parametrize("model", [hs.vertical.MPCRegression, hs.vertical.SplitLearning])
-def test_vertical_models_reach_only_the_owner_of_a_new_node(model):
+def test_vertical_models_reach_only_an_owner_who_allows_them(model):
     protocol = model(align=ECDH)
-    assert list_vertical_settings(load_edition("0.6"), protocol) == []
+    allowing = replace(NEW, allow_split_learning=True)
+    assert list_vertical_settings(allowing, protocol) == []
 
-    for policy in (load_edition("0.5"), replace(NEW, approval="automatic"), replace(NEW, protocols=("fedavg",))):
-        assert list_vertical_settings(policy, protocol) == ["protocols"]
+    for change in ({"allow_vertical_models": False}, {"approval": "automatic"}, {"protocols": ("fedavg",)}):
+        assert list_vertical_settings(replace(allowing, **change), protocol) == ["protocols"]
 
 
-def test_only_a_new_node_admits_okamoto_uchiyama():
+def test_owner_can_refuse_okamoto_uchiyama():
     trees = hs.vertical.SecureBoost(scheme="okamoto-uchiyama", align=ECDH)
-    assert list_vertical_settings(load_edition("0.6"), trees) == []
-    assert list_vertical_settings(load_edition("0.5"), trees) == ["published_constructions_only"]
+    assert list_vertical_settings(NEW, trees) == []
+    assert list_vertical_settings(replace(NEW, allow_okamoto_uchiyama=False), trees) == ["published_constructions_only"]
 
 
 @pytest.mark.parametrize(

@@ -236,8 +236,8 @@ class Policy:
 
             - Cross-site evaluation, ``held_out_site`` and ``evaluation.compare`` exist to compare sites. Under manual
               approval, approving such a run is consent.
-            - The server sees each site's metrics if it runs on a node, with another kind of secure aggregation, in
-              distillation, or if a machine has an earlier release.
+            - The server sees each site's metrics if it runs on a node, with another kind of secure aggregation, or in
+              distillation.
             - ``min_parties = 1`` allows results of one site regardless: a run of one site, the training loss of a round
               with one contributor, and a driver that sees each reply.
             - It does not cover what the server computes from the updates, such as a robust rule's verdicts and
