@@ -16,7 +16,6 @@ from hansa.core.pipeline import stages
 from hansa.errors import ConfigError
 from hansa.plan import parse, to_toml
 from hansa.plan.overrides import Override, override_settings
-from hansa.remote.plan_source import read_source
 from hansa.starter.draft import draft_from_tables
 
 TABLE = {"defaults": LATEST_EDITION, "target": "ill", "preparation": {"task": "classification"}}
@@ -139,10 +138,9 @@ def test_only_a_model_that_the_starter_chose_gets_the_mark():
     assert "starter" not in draft_private(model="linear")
 
 
-def test_hub_does_not_get_the_mark(tmp_path):
-    file = tmp_path / "plan.toml"
-    file.write_text(to_toml({"starter": True, **draft_vertical(tmp_path)}))
-    assert "starter" not in tables_of(read_source(file, [], print).text)
+def test_mark_is_not_part_of_the_plan(tmp_path):
+    tables = draft_vertical(tmp_path)
+    assert read({"starter": True, **tables}).digest == read(tables).digest
 
 
 def test_security_level_sets_the_keys_of_a_scorecard(tmp_path):
