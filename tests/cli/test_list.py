@@ -11,7 +11,7 @@ from importlib.metadata import EntryPoint
 import pytest
 
 from hansa.cli import main
-from hansa.config import catalog, registry, spellings, stability
+from hansa.config import catalog, registry, stability
 
 
 @pytest.fixture
@@ -51,12 +51,12 @@ def plugins(tmp_path, monkeypatch):
 @pytest.mark.parametrize("kind", registry.GROUPS)
 def test_every_built_in_name_has_one_family_and_a_short_summary(kind):
     entries = [(name, summary) for name, (_, summary) in catalog.describe(kind).items()]
-    assert sorted(registry.canonical_name(kind, name) for name, _ in entries) == sorted(registry.BUILT_IN[kind])
+    assert sorted(name for name, _ in entries) == sorted(registry.BUILT_IN[kind])
     assert all(0 < len(summary) <= 72 and summary.isascii() for _, summary in entries)
 
 
 @pytest.mark.parametrize("kind", registry.GROUPS)
-def test_kind_has_one_line_per_standard_name_under_its_family(kind, listed):
+def test_kind_has_one_line_per_name_under_its_family(kind, listed):
     lines = listed(kind).splitlines()
     assert sorted(line.split()[0] for line in lines if line.startswith(" ")) == sorted(registry.names(kind))
 
@@ -86,11 +86,11 @@ def test_single_name_and_json_state_the_maturity(listed):
 
 
 def test_plugin_is_neither_stable_nor_experimental(plugins, listed):
-    plugins[:] = [EntryPoint("fltrust", "plugin_good:stage", "hansa.stages")]
-    assert "Maturity" not in listed("stages", "fltrust").partition("[plugin_good]")[2]
+    plugins[:] = [EntryPoint("damp", "plugin_good:stage", "hansa.stages")]
+    assert "Maturity" not in listed("stages", "damp").partition("[plugin_good]")[2]
 
-    maturities = {row["standard_name"]: row["maturity"] for row in listed("stages", "--json")}
-    assert (maturities["fltrust"], maturities["fl_trust"]) == (None, "experimental")
+    maturities = {row["name"]: row["maturity"] for row in listed("stages", "--json")}
+    assert (maturities["damp"], maturities["fltrust"]) == (None, "experimental")
 
 
 def test_overview_recommends_existing_components(listed):
@@ -128,25 +128,6 @@ def test_single_name_shows_its_settings(listed):
 def test_kind_selects_among_equal_names(listed):
     assert [row["kind"] for row in listed("sklearn", "--json")] == ["learners", "sources"]
     assert [row["kind"] for row in listed("sources", "sklearn", "--json")] == ["sources"]
-
-
-@pytest.mark.slow(except_for=["protocols-psi-align"])
-@pytest.mark.parametrize(
-    ("kind", "standard", "former"), [(kind, *pair) for kind, names in spellings.NAMES.items() for pair in names.items()]
-)
-def test_text_shows_the_standard_name_and_json_keeps_the_former(kind, standard, former, listed):
-    assert listed(former) == listed(standard) and listed(former).startswith(f"{standard} ({kind}")
-    (row,) = listed(standard, "--json")
-    assert (row["name"], row["standard_name"]) == (former, standard)
-
-
-def test_renamed_settings_follow_the_same_rule(listed):
-    text = listed("secureboost") + listed("boosted_trees")
-    assert "min_samples_leaf = " in text and "least_rows" not in text
-    (row,) = listed("boosted_trees", "--json")
-    assert ("least_rows", "min_samples_leaf") in [
-        (setting["name"], setting["standard_name"]) for setting in row["settings"]
-    ]
 
 
 @pytest.mark.slow  # imports every learner's library
@@ -191,10 +172,3 @@ def test_broken_plugins_are_listed_as_unavailable(plugins, listed):
 def test_broken_plugins_break_neither_json_nor_search(plugins, listed):
     assert len(listed("stages", "--json")) == len(registry.BUILT_IN["stages"]) + len(plugins)
     assert [row["name"] for row in listed("stages", "damp", "the", "updates", "--json")] == ["good"]
-
-
-def test_plugin_that_took_a_standard_name_keeps_it(plugins, listed):
-    plugins[:] = [EntryPoint("fltrust", "plugin_good:stage", "hansa.stages")]
-    text = listed("stages")
-    assert re.search(r"^  fl_trust +FLTrust", text, re.MULTILINE)
-    assert re.search(r"^  fltrust +Damp", text, re.MULTILINE)

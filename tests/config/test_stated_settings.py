@@ -20,7 +20,6 @@ import pytest
 import hansa as hs
 from hansa.config import registry, schema
 from hansa.config.settings import get_default
-from hansa.config.spellings import renames_of
 from hansa.config.stated import is_stated
 from hansa.core import stated_settings
 from hansa.core.editions import LATEST_EDITION
@@ -145,9 +144,8 @@ def state_in_python(component, table, keys, value):
     if isinstance(component, dict):
         return {**component, key: value}
 
-    renames = renames_of(type(component))
     given = {setting: getattr(component, setting) for setting in table if setting != "name"}
-    return type(component)(**{**given, renames.standard(key): value})
+    return type(component)(**{**given, key: value})
 
 
 def state_in_table(table, keys, value):

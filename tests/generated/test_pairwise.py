@@ -299,7 +299,7 @@ def test_array_covers_every_pair():
         {"protocol": "ditto", "stage": "median", "source": "ids", "use": "predict"},
         {"protocol": "boosting", "learner": "boosted_trees", "source": "keep", "use": "predict"},
         {"protocol": "boosting", "learner": "boosted_trees", "source": "weight", "use": "resume"},
-        {"protocol": registry.canonical_name("protocols", "d_psgd"), "source": "impute", "use": "resume"},
+        {"protocol": "d_psgd", "source": "impute", "use": "resume"},
     ],
     ids=lambda changes: "-".join(changes.values()),
 )

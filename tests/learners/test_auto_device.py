@@ -17,7 +17,6 @@ from hansa.learners import Lightning, Pretrained, Torch, TorchLoop
 from hansa.learners.torch.model import device
 from hansa.monitoring.progress import Lines
 from hansa.plan import parse, plain
-from hansa.plan.digests import digest_table
 
 X = np.random.default_rng(0).normal(size=(40, 6))
 Y = (X[:, 0] > 0).astype(np.int64)
@@ -121,20 +120,6 @@ def test_default_still_forks_workers_without_a_gpu():
     forked = simulate(hs.FedAvg(rounds=1, cohort=2), Torch(model=dense), workers=2)
     alone = simulate(hs.FedAvg(rounds=1, cohort=2), Torch(model=dense, device="cpu"))
     assert (forked.params.flat == alone.params.flat).all()
-
-
-@pytest.mark.parametrize("stated", ["cpu", "auto"])
-def test_digest_from_before_the_default_changed_still_identifies_a_plan(stated):
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model="mlp", device=stated))
-
-    # Release 0.8.0 wrote "auto", and omitted "cpu".
-    table = plain(plan)
-    table["learner"].pop("device", None)
-    if stated == "auto":
-        table["learner"]["device"] = "auto"
-
-    assert digest_table(table) in plan.digests[1:]
-    assert digest_table(table) not in hs.Plan(plan.protocol, Torch(model="mlp", device="cuda")).digests
 
 
 def test_run_resumes_with_another_device_setting(tmp_path):

@@ -13,7 +13,6 @@ from hansa.aggregation import encrypted_sum, two_server_sum, verifiable_sum
 from hansa.aggregation.secure import secagg
 from hansa.config import registry
 from hansa.config.built_in_entries import COMPONENTS
-from hansa.config.spellings import renames_of
 from hansa.core.privacy import construction as c
 from hansa.core.privacy.events import Mechanism, SelfComposed, SkellamEvent
 from hansa.core.protocol import Protocol
@@ -29,10 +28,10 @@ from hansa.vertical import PSI, InformationValue, MPCRegression, SecureBoost, Ve
 PROTOCOLS = [registry.find("protocols", name) for name in registry.BUILT_IN["protocols"]]
 VERTICAL = sorted({kind for kind in PROTOCOLS if kind.__module__.startswith("hansa.vertical")}, key=str)
 KEYED = [
-    (kind, renames_of(kind).standard(item.name))
+    (kind, item.name)
     for kind in VERTICAL
     for item in fields(kind)
-    if item.name in ("level", "encryption")
+    if item.name in ("security_level", "encryption")
 ]
 
 

@@ -176,4 +176,4 @@ def test_a_default_that_one_plan_spells_out_is_not_shown_as_a_difference(tmp_pat
         hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=2), learner), data, folder=tmp_path / name)
 
     comparison = compare([tmp_path / name for name in learners])
-    assert comparison.display_settings == {"learner.optimizer.learning_rate": (0.1, 1.0)}
+    assert comparison.settings == {"learner.optimizer.learning_rate": (0.1, 1.0)}

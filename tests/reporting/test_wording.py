@@ -16,7 +16,7 @@ import hansa as hs
 from hansa import analytics
 from hansa.analytics import Analysis, Regression, Study, TableOne
 from hansa.artifacts import saved_run
-from hansa.config import registry, schema, spellings
+from hansa.config import registry, schema
 from hansa.core.disclosure.rules import DisclosureRules
 from hansa.deployment.guard.policy.table import Policy
 from hansa.errors import PlanError
@@ -49,7 +49,7 @@ def compile_settings():
     queries = [registry.find("queries", name) for name in registry.names("queries")]
     kinds = [*queries, Analysis, hs.Plan, Policy, DisclosureRules]
     names = {
-        spellings.renames_of(kind).standard(field.name) for kind in kinds for field in schema.list_setting_fields(kind)
+        field.name for kind in kinds for field in schema.list_setting_fields(kind)
     }
     assert {"min_rows", "min_site_rows", "per_site_output", "rounds", "ridge"} <= names
 

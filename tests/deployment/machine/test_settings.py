@@ -12,7 +12,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hansa.config.spellings import renames_of
 from hansa.deployment.guard.policy import Policy, Required
 from hansa.deployment.machine.settings import (
     HubLimits,
@@ -118,7 +117,7 @@ def test_timeouts_are_finite() -> None:
                 assert default > 0 or may_be_zero
                 for text in ("inf", "-1", "nan", *(() if may_be_zero else ("0",))):
                     assert any(
-                        renames_of(kind).standard(field.name) in line
+                        field.name in line
                         for line in parse_errors(settings_type, f"[{table}]\n{field.name} = {text}\n")
                     )
 

@@ -14,7 +14,6 @@ from fnmatch import translate
 import hansa as hs
 from hansa.config import registry
 from hansa.config.settings import settings
-from hansa.config.spellings import renames_of
 from hansa.core.pipeline import stages
 from hansa.privacy.opacus_config import TrainsWithOpacus
 from tests.generated.effects.changes import CHANGES, OPACUS, PARTS, Change
@@ -227,7 +226,7 @@ def _propose_value(scenario, path):
         return value / 2 or 0.1
 
     hints = typing.get_type_hints(kind)
-    hint = hints.get(name) or hints[renames_of(kind).former(name)]
+    hint = hints[name]
     types = (hint, *typing.get_args(hint))
     for literal in types:
         if typing.get_origin(literal) is typing.Literal:

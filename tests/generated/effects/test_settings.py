@@ -8,7 +8,6 @@ import re
 import pytest
 
 from hansa.config import registry
-from hansa.config.spellings import renames_of
 from hansa.core.editions import LATEST_EDITION
 from hansa.errors import ConfigError
 from hansa.plan.defaults.table import EDITIONS
@@ -86,7 +85,7 @@ def name_stable_component(group, component):
 def locate_setting(group, component, setting):
     """Return the class that declares a setting, and its path. Components that inherit it share its code."""
     kind = registry.find("learners", group) if group in PAIRED_LEARNERS else registry.find(group, component)
-    field = renames_of(kind).former(setting.partition(".")[0])
+    field = setting.partition(".")[0]
     declaring = [base for base in getattr(kind, "__mro__", ()) if field in vars(base).get("__annotations__", ())]
     return declaring[-1] if declaring else kind, setting
 
