@@ -52,7 +52,7 @@ protocols = st.one_of(
     st.builds(FedAdam, server_learning_rate=positive, missed_quorum=st.sampled_from(["stop", "skip"]), **settings),
     st.integers(1, 9).flatmap(
         lambda buffer: st.builds(
-            FedBuff, rounds=counts, concurrency=st.integers(buffer, 99), buffer=st.just(buffer),
+            FedBuff, rounds=counts, concurrency=st.integers(buffer, 99), buffer_size=st.just(buffer),
             staleness=st.builds(Staleness, st.sampled_from(["polynomial", "hinge"]), positive),
         )
     ),
@@ -127,7 +127,7 @@ def test_digest_is_stable() -> None:
         "seed": 7,
         "protocol": {"name": "fedavg", "rounds": 5, "cohort": 2},
         "learner": {"name": "softmax"},
-        "aggregation": [{"name": "clip", "bound": 1.0}, {"name": "mean"}],
+        "aggregation": [{"name": "clip", "clip_norm": 1.0}, {"name": "mean"}],
     }
     assert plan.digest == "d182e62b36e2967c0580323f1faac0a4ed148ec02fa2b9f94a45cb13ecfd8f53"
 
@@ -181,7 +181,7 @@ optimizer = { name = "sdg", learning_rate = 0.05 }
 
 [[aggregation]]
 name = "clip"
-bound = -1.0
+clip_norm = -1.0
 
 [[aggregation]]
 name = "maen"

@@ -193,7 +193,9 @@ def measure_xgboost(size: Size) -> Iterator[Figure]:
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder) / "table.npz"
             np.savez(path, x=np.concatenate([guest, host], axis=1), y=y)
-            theirs = run(XGBOOST, python, list(map(str, (path, XGBOOST_TREES, trees.depth, trees.bins, trees.rounds))))
+            theirs = run(
+                XGBOOST, python, list(map(str, (path, XGBOOST_TREES, trees.max_depth, trees.max_bins, trees.rounds)))
+            )
 
         ours = boosting.time_secureboost(guest, host, y, trees, size, **settings)
         if not size.quick and abs(ours.log_loss / theirs["log_loss"] - 1) > 0.05:  # bins and leaf limits differ

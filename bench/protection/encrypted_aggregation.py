@@ -36,7 +36,7 @@ def measure(size: Size) -> Figures:
     secrets = {name: Secrets(*(sha256(f"{name}{part}".encode()).digest() for part in range(4))) for name in names}
     stage: EncryptedSum[Bounded] = EncryptedSum()
     sealing = tuple(public_key(secrets[name].sealing) for name in names)
-    holders = KeyHolders(names, sealing, PARTIES, bytes(32), stage.corrupt, PARTIES)
+    holders = KeyHolders(names, sealing, PARTIES, bytes(32), stage.max_colluding_fraction, PARTIES)
     rng = np.random.default_rng(0)
     values = [rng.uniform(-1, 1, length).astype(np.float32) for _ in names]
 

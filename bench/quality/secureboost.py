@@ -33,7 +33,7 @@ def measure(size: Size) -> Figures:
         Unavailable: the data or scikit-learn are not there.
     """
     data = read_tables(max_rows=2000 if size.quick else None)
-    trees = GradientBoosting(size.of(TREES.rounds, 2), TREES.learning_rate, TREES.depth, max_bins=TREES.bins)
+    trees = GradientBoosting(size.of(TREES.rounds, 2), TREES.learning_rate, TREES.max_depth, max_bins=TREES.max_bins)
 
     # A toy key suffices: the key length does not affect the trees.
     plans = {

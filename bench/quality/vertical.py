@@ -183,11 +183,11 @@ def _joined_trees(guest: Array, host: Array, y: Array, settings: GradientBoostin
     trees = kind(
         max_iter=settings.rounds,
         learning_rate=settings.learning_rate,
-        max_depth=settings.depth,
+        max_depth=settings.max_depth,
         max_leaf_nodes=None,
         min_samples_leaf=settings.min_samples_leaf,
         l2_regularization=settings.l2,
-        max_bins=settings.bins - 1,
+        max_bins=settings.max_bins - 1,
         early_stopping=False,
     )
     x = np.concatenate([guest, host], axis=1)

@@ -75,7 +75,7 @@ def test_constant_buffers_stay_unchanged(stage, protocol):
 @pytest.mark.parametrize("compressed", [False, True])
 def test_secure_sums_average_running_statistics_far_above_the_clip_norm(secure, compressed):
     before = hs.clip(0.1) | hs.random_k(0.5) if compressed else hs.clip(0.1)
-    ends = hs.mean(), getattr(hs, secure)(weights="examples", most_examples=100)
+    ends = hs.mean(), getattr(hs, secure)(weights="examples", max_weight=100)
     plain, run = (simulate(batch_norm, before | end).raise_if_failed() for end in ends)
     assert plain.params["0.running_var"].min() > 1000
     np.testing.assert_allclose(run.params.flat, plain.params.flat, rtol=1e-6, atol=1e-6)

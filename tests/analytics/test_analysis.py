@@ -219,7 +219,7 @@ def test_invalid_queries_are_rejected(make: Any, error_text: str) -> None:
     ],
 )
 def test_client_failure_reason_is_reported_locally(query: Query, aggregation: Any, reason: str) -> None:
-    run = hs.simulate(plan(query, aggregation, deadline=5.0, largest=1e5), DATA)
+    run = hs.simulate(plan(query, aggregation, deadline=5.0, max_abs_sum=1e5), DATA)
     assert run.status == "failed" and reason in run.failures[0].traceback
 
 

@@ -115,7 +115,7 @@ def test_suppression_counts_rows_and_not_weights():
 
 def test_weights_are_rejected_where_they_cannot_apply(monkeypatch):
     with pytest.raises(ConfigError, match="weight=, but record_level_dp"):
-        ask(Histogram("x", (0,)), options={"weight": "w"}, row_noise=RecordLevelDP(1.0))
+        ask(Histogram("x", (0,)), options={"weight": "w"}, record_level_dp=RecordLevelDP(1.0))
     monkeypatch.setattr(Histogram, "supports_weights", False)
     with pytest.raises(ConfigError, match="weight=, but the query Histogram"):
         ask(Histogram("x", (0,)), options={"weight": "w"})
@@ -137,7 +137,7 @@ def test_rare_category_is_never_named():
     answer = ask(HeavyHitters("ward"), frame, aggregation=SECURE, min_rows=5)
     assert answer["count"] == FRAME.ward[4:].value_counts().to_dict() and "min_rows" in str(answer)
     with pytest.raises(DataError, match="values="):
-        ask(HeavyHitters("ward"), row_noise=RecordLevelDP(1.0))
+        ask(HeavyHitters("ward"), record_level_dp=RecordLevelDP(1.0))
 
 
 def test_code_is_one_value_whether_a_party_reads_it_as_number_or_text():

@@ -89,7 +89,7 @@ def test_declared_sensitivity_bounds_every_row(query: Query) -> None:
 
 
 def test_answers_are_accurate_and_noise_is_added_locally() -> None:
-    low_noise = answer(BOUNDED_QUERIES[3], row_noise=RecordLevelDP(50.0))
+    low_noise = answer(BOUNDED_QUERIES[3], record_level_dp=RecordLevelDP(50.0))
     assert low_noise["mean"]["age"] == pytest.approx(AGE.clip(30, 90).mean(), abs=0.5)
     assert low_noise["mean"]["age"] != AGE.clip(30, 90).mean()
     plan = hs.Plan(Analysis(query=BOUNDED_QUERIES[0], record_level_dp=NOISE))
@@ -107,9 +107,11 @@ def test_answers_are_accurate_and_noise_is_added_locally() -> None:
 def test_clusters_and_heavy_hitters_survive_noise() -> None:
     x = np.concatenate([np.random.default_rng(1).normal(m, 0.3, (900, 1)) for m in (2, 8)]).astype(np.float32)
     data = hs.data.arrays(x, np.zeros(1800, int), features=["x"]).partition(hs.data.IID(), parties=3)
-    centres = answer(KMeans(("x",), 2, (0.0,), (10.0,), clipped=True, rounds=8), data, row_noise=RecordLevelDP(4.0))
+    centres = answer(
+        KMeans(("x",), 2, (0.0,), (10.0,), clipped=True, rounds=8), data, record_level_dp=RecordLevelDP(4.0)
+    )
     assert sorted(centres["x"].values()) == pytest.approx([2, 8], abs=0.6)
-    result = answer(HeavyHitters("time", 30), row_noise=RecordLevelDP(20.0))
+    result = answer(HeavyHitters("time", 30), record_level_dp=RecordLevelDP(20.0))
     values, counts = np.unique(TIME, return_counts=True)
     assert f"{values[counts.argmax()]:g}" in result["count"]
 
@@ -143,7 +145,7 @@ def test_client_answers_each_round_once() -> None:
 @pytest.mark.parametrize(
     ("settings", "aggregation", "rounds"),
     [
-        ({"row_noise": NOISE}, hs.mean(), [1, 2, 3]),
+        ({"record_level_dp": NOISE}, hs.mean(), [1, 2, 3]),
         ({}, hs.clip(900.0) | hs.skellam(1.0) | hs.secure_sum(), [1, 2, 3]),
         ({}, hs.clip(1.0) | hs.secure_sum(), [1, 2, 3]),
         ({}, hs.mean(), [1, 1, 1]),

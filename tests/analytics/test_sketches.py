@@ -48,7 +48,7 @@ def zipf() -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "settings", [{"aggregation": SECURE}, {"row_noise": RecordLevelDP(20.0)}], ids=["secure", "noise"]
+    "settings", [{"aggregation": SECURE}, {"record_level_dp": RecordLevelDP(20.0)}], ids=["secure", "noise"]
 )
 def test_sketch_finds_heavy_hitters_in_two_rounds(settings: Any) -> None:
     numbers = zipf()

@@ -109,7 +109,7 @@ def test_one_row_changes_nothing_else_under_row_noise(tmp_path):
     frame = FRAME.astype({"age": object}).assign(code=[str(2**60 + row) for row in range(ROWS)])
     frame.loc[1, ["age", "stage", "ill", "code"]] = ["old", "IV", "maybe", "1.5"]
     frame.to_csv(file := tmp_path / "a.csv", index=False)
-    noise, options = {"row_noise": RecordLevelDP(1.0)}, "&standardize=party&missing=mean&categories=ordinal"
+    noise, options = {"record_level_dp": RecordLevelDP(1.0)}, "&standardize=party&missing=mean&categories=ordinal"
     for column in ("age", "ill"):
         measured = measure(file, Histogram(column, (1,)), options, **noise)
         assert (measured.train_rows, measured.mixed_by) == (ROWS, "")

@@ -79,7 +79,7 @@ def test_vertical_run_files_have_format_markers(tmp_path):
     (tmp_path / "a.csv").write_text("id,x,y\n" + "".join(f"{i},{i % 7},{i % 2}\n" for i in rows))
     (tmp_path / "b.csv").write_text("id,z\n" + "".join(f"{i},{i % 5}\n" for i in rows))
     roles = '[data.roles]\nguest = "csv:a.csv?ids=id&target=y"\nhost = { b = "csv:b.csv?ids=id" }\n'
-    (tmp_path / "plan.toml").write_text(f'[protocol]\nname = "shared_regression"\nepochs = 1\n{roles}')
+    (tmp_path / "plan.toml").write_text(f'[protocol]\nname = "mpc_regression"\nepochs = 1\n{roles}')
     folder = hs.simulate(tmp_path / "plan.toml", folder=tmp_path / "run").raise_if_failed().folder
     assert (folder / "part-b.safetensors").exists()
     assert_inventory(folder)

@@ -136,7 +136,7 @@ def write_case(folder, plan, x, y, neighbour):
 def write_query_case(folder):
     plan = """
     protocol = { name = "analysis", query = { name = "histogram", column = "0", edges = [0.5] } }
-    aggregation = [{ name = "clip", bound = 100.0 }, { name = "skellam", noise_multiplier = 5.0 }, { name = "secure_sum" }]
+    aggregation = [{ name = "clip", clip_norm = 100.0 }, { name = "skellam", noise_multiplier = 5.0 }, { name = "secure_sum" }]
     """
     x, bank = np.ones((281, 1)), np.repeat([*"abcd"], [101, 60, 60, 60])
     return [*write_case(folder, plan, (x, bank), np.arange(281) % 2, (x[1:], bank[1:])), "--runs", "20"]
@@ -146,7 +146,7 @@ def write_overflow_case(folder):
     plan = """
     protocol = { name = "fedavg", rounds = 1, cohort = 5 }
     learner = { name = "linear", batch_size = 10, epochs = 10 }
-    aggregation = [{ name = "clip", bound = 1.0 }, { name = "mean", weights = "uniform" }]
+    aggregation = [{ name = "clip", clip_norm = 1.0 }, { name = "mean", weights = "uniform" }]
     privacy = { epsilon = 3.0 }
     """
     rng, bank = np.random.default_rng(0), np.repeat([*"abcde"], 50)

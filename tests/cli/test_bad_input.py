@@ -98,15 +98,15 @@ CASES = {
     "no parties": (with_edit("parties = 5", "parties = 0"), "part"),
     "more parties than rows": (with_edit("parties = 5", "parties = 1000"), "1000"),
     "clip after mean": (
-        with_edit("[data]", '[[aggregation]]\nname = "mean"\n[[aggregation]]\nname = "clip"\nbound = 1.0\n[data]'),
+        with_edit("[data]", '[[aggregation]]\nname = "mean"\n[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[data]'),
         "'clip' cannot follow 'mean'",
     ),
     "no aggregator": (
-        with_edit("[data]", '[[aggregation]]\nname = "clip"\nbound = 1.0\n[data]'),
+        with_edit("[data]", '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[data]'),
         "no stage aggregates",
     ),
     "bad bound": (
-        with_edit("[data]", '[[aggregation]]\nname = "clip"\nbound = 0.0\n[[aggregation]]\nname = "mean"\n[data]'),
+        with_edit("[data]", '[[aggregation]]\nname = "clip"\nclip_norm = 0.0\n[[aggregation]]\nname = "mean"\n[data]'),
         "clip_norm",
     ),
     "missing csv": (with_edit("sklearn:iris", "csv:nope.csv?target=ill"), "nope.csv"),

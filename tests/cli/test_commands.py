@@ -61,7 +61,7 @@ def test_json_flag_prints_only_json(capfd: pytest.CaptureFixture[str]) -> None:
     assert [event["event"] for event in events] == ["begin", "round", "round", "round", "round", "end"]
     assert events[-1]["status"] == "completed"
     listed = json.loads(ran(capfd, "list", "protocols", "--json"))
-    assert {"fedavg", "fedprox", "scaffold", "fedbuff", "dpsgd"} <= {row["name"] for row in listed}
+    assert {"fedavg", "fedprox", "scaffold", "fedbuff", "d_psgd"} <= {row["name"] for row in listed}
     output = json.loads(ran(capfd, "explain", str(VALID_PLAN), "--json"))
     assert {d["message"] for d in output["disclosures"] if d["receiver"] == "server"} >= {
         "Contribution",
@@ -426,7 +426,7 @@ def test_mechanism_audit_fails_without_noise(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stages = '[[aggregation]]\nname = "{}"\n{}\n'.format
-    noised = stages("clip", "bound = 1.0") + stages("mean", 'weights = "uniform"')
+    noised = stages("clip", "clip_norm = 1.0") + stages("mean", 'weights = "uniform"')
     noised += stages("gaussian", "noise_multiplier = 2.0")
     Path("noised.toml").write_text(VALID_PLAN.read_text() + noised)
     result = json.loads(ran(capfd, "privacy-audit", "mechanism", "noised.toml", "--json"))
@@ -448,7 +448,7 @@ def test_leak_audit_fails_on_reconstruction(capfd: pytest.CaptureFixture[str], m
     )
     assert 0 < result["recovered"] <= result["examples"] and result["together"] == 1
     assert Path("seen.png").read_bytes().startswith(b"\x89PNG")
-    hidden = digits + '[[aggregation]]\nname = "clip"\nbound = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
+    hidden = digits + '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
     Path("hidden.toml").write_text(hidden)
     assert "0 examples recovered" in ran(capfd, "privacy-audit", "gradient-inversion", "hidden.toml")
 

@@ -26,7 +26,7 @@ from hansa.errors import ConfigError, MissingExtra, Unreachable
 from tests.deployment.federation import enrol
 
 DATASETS = """
-log = "text"
+log_format = "text"
 [data.hearts]
 source = "csv:mnt/hearts.csv"
 options = { test = "mnt/test.csv" }

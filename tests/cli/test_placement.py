@@ -32,7 +32,9 @@ def write_plan(folder: Path, more: str = "") -> Path:
 
 
 def test_deployment_table_is_parsed(tmp_path: Path) -> None:
-    path = write_plan(tmp_path, '[deployment]\nserver = "lund"\nparties = ["lund", "kiel"]\nleast = 2\nwithin = 5\n')
+    path = write_plan(
+        tmp_path, '[deployment]\nserver = "lund"\nparties = ["lund", "kiel"]\nmin_parties = 2\njoin_timeout = 5\n'
+    )
     _, name, deployment, files = load_submission(path, [])
     assert not files
     assert name == "hearts" and deployment == Deployment(
@@ -66,10 +68,10 @@ def test_deployment_table_does_not_affect_digest(tmp_path: Path) -> None:
     [
         ('severs = "lund"', "did you mean 'server'"),
         ('parties = "lund"', "deployment.parties"),
-        ("least = -1", "min_parties must be positive"),
-        ("least = 1.5", "deployment.least"),
-        ("within = -2.0", "join_timeout must be a positive number"),
-        ("within = inf", "join_timeout must be a positive number"),
+        ("min_parties = -1", "min_parties must be positive"),
+        ("min_parties = 1.5", "deployment.min_parties"),
+        ("join_timeout = -2.0", "join_timeout must be a positive number"),
+        ("join_timeout = inf", "join_timeout must be a positive number"),
         ('server = ["hub"]', "deployment.server"),
     ],
 )

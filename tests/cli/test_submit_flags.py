@@ -11,7 +11,7 @@ from hansa.deployment import client
 def test_submit_flags_override_the_deployment_table(tmp_path, monkeypatch):
     plan = tmp_path / "plan.toml"
     good_plan = Path(__file__).with_name("good.toml").read_text()
-    plan.write_text(good_plan + "\n[deployment]\nmin_parties = 3\nwithin = 5.0\n")
+    plan.write_text(good_plan + "\n[deployment]\nmin_parties = 3\njoin_timeout = 5.0\n")
 
     requests = []
     monkeypatch.setattr(client, "credentials_at", lambda _: None)

@@ -215,7 +215,7 @@ def test_record_survives_the_copy_of_a_class_with_slots():
 def test_either_spelling_and_a_position_state_a_setting():
     assert is_stated(PrivacyBudget(3.0, 1e-5, "client"), "unit")
     assert is_stated(hs.learners.BoostedTrees(max_depth=6), "max_depth")
-    assert is_stated(dataclasses.replace(hs.learners.BoostedTrees(), max_depth=6), "depth")
+    assert is_stated(dataclasses.replace(hs.learners.BoostedTrees(), max_depth=6), "max_depth")
 
 
 @pytest.mark.parametrize("name", registry.BUILT_IN["protocols"])
@@ -298,4 +298,4 @@ def test_threads_that_create_the_first_instances_of_a_class_adapt_it_once(monkey
         components = list(pool.map(Component, [0.2, 0.3]))
 
     for component in components:
-        assert stated_settings.get_stated_names(dataclasses.replace(component, depth=4)) == ("rate", "depth")
+        assert stated_settings.get_stated_names(dataclasses.replace(component, max_depth=4)) == ("rate", "max_depth")

@@ -210,7 +210,7 @@ def test_rejection_prints_settings_that_can_be_pasted(tmp_path):
     write_csv(tmp_path, [*make_rows(), ("0.1", "1", "riga", "a", "train", "n", "dead")])
     text = """
     protocol = { name = "fedavg", rounds = 1, cohort = 1 }
-    learner = { name = "softmax", private = { noise_multiplier = 1.0 } }
+    learner = { name = "softmax", dp_sgd = { noise_multiplier = 1.0 } }
     data = { source = "csv:table.csv?target=label&missing=drop&drop=ward,side,site", partition = "iid", parties = 1 }
     """
 

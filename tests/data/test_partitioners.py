@@ -63,7 +63,7 @@ def test_partitions_are_exact_deterministic_and_leave_a_training_row(
     assert np.array_equal(fed.offsets, repeated.offsets)
     assert np.array_equal(fed.train, repeated.train)
     sizes = np.diff(fed.offsets)
-    assert sizes.min() >= getattr(partitioner, "least", 1)
+    assert sizes.min() >= getattr(partitioner, "min_partition_size", 1)
     assert fed.sizes.min() >= 1
     assert np.all(np.abs((sizes - fed.train) - sizes * test) <= np.where(sizes == 1, 1, 0.5 + 0.51))
     assert len(fed.central_test) == int((sizes - fed.train).sum())
@@ -298,7 +298,7 @@ def test_invalid_test_fraction_is_rejected(test: Any) -> None:
         (d.Dirichlet, {"alpha": -1.0}),
         (d.Dirichlet, {"alpha": float("nan")}),
         (d.Dirichlet, {"alpha": "big"}),
-        (d.Dirichlet, {"alpha": 1.0, "least": 0}),
+        (d.Dirichlet, {"alpha": 1.0, "min_partition_size": 0}),
         (d.IID, {"examples": 0}),
         (d.Shards, {"per_party": 0}),
         (d.LabelLimited, {"classes": 1.5}),

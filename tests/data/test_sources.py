@@ -39,7 +39,7 @@ def test_csv_options(tmp_path: Path) -> None:
     assert d.load(f"csv:{path}", target="sick", categories="ordinal", drop=["site"]).features == ("age", "sex")
     assert d.load(f"csv:{path}?target=sick&drop=site,age&drop_first=yes").features == ("sex=m",)
     assert d.load(f"csv:{path}?target=age&threshold=45&drop=site").y.tolist() == [0, 0, 1, 1]
-    real = d.load(f"csv:{path}?target=age&task=real&drop=site")
+    real = d.load(f"csv:{path}?target=age&task=regression&drop=site")
     assert real.classes == () and real.y.dtype == np.float32
     assert d.load(f"csv:{path}?target=age").classes == ("30", "40", "50", "60")
     with_test = d.load(f"csv:{path}?target=sick&test={write(tmp_path, PLAIN[:50].rsplit(chr(10), 1)[0], 'more.csv')}")
@@ -158,7 +158,7 @@ def test_codebook_gives_parties_the_same_encoding(tmp_path: Path) -> None:
         ("a,y\n1,?\n", "?target=y&missing=mean", "1 missing values, the first in column 'y'"),
         ("a,b,y\n?,1,1\n1,?,1\n", "?target=y&missing=drop", "every row has a missing value"),
         ("a,y\n?,1\n", "?target=y&missing=mean", "has no values"),
-        ("a,y\n1,0.5\n", "?target=y&task=classes", "holds non-integer numbers"),
+        ("a,y\n1,0.5\n", "?target=y&task=classification", "holds non-integer numbers"),
         ('a,y\n"1,0\n', "?target=y", "cannot be read as CSV"),
         ("id,y\n" + "".join(f"p{i},0\n" for i in range(1001)), "?target=y", "1001 distinct values"),
         ("id,y\n" + "".join(f"p{i},0\n" for i in range(1001)), "?target=y&encode=id", "1001 distinct values"),

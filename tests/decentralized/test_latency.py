@@ -99,12 +99,12 @@ def test_implausible_latencies_count_as_unmeasured(links: Any) -> None:
         ({"topology": Complete()}, "each of 6 peers sends to all others"),
         ({"topology": RandomPairs()}, "draws other neighbours in each round"),
         ({"byzantine": 1}, "can choose its neighbours"),
-        ({"places": "near"}, "placement"),
+        ({"placement": "near"}, "placement"),
     ],
 )
 def test_useless_latency_placement_is_rejected(settings: Mapping[str, Any], pattern: str) -> None:
     with pytest.raises(ConfigError, match=pattern):
-        run(DecentralizedSGD(**{"rounds": 2, "places": "links", **settings})).raise_if_failed()
+        run(DecentralizedSGD(**{"rounds": 2, "placement": "links", **settings})).raise_if_failed()
 
 
 @pytest.mark.slow

@@ -125,7 +125,7 @@ class Case:
 
 
 def choco(**settings: Any) -> Choco:
-    return Choco(**{"codec": hs.top_k(1.0), "pace": 1.0, **settings})
+    return Choco(**{"codec": hs.top_k(1.0), "gamma": 1.0, **settings})
 
 
 CASES: Mapping[str, Case] = {
@@ -209,7 +209,7 @@ def test_forecast_uses_each_methods_mixing_matrix() -> None:
     """A ring of six has second eigenvalue 2/3; lazy mixing with (I + W) / 2 halves the spectral gap."""
     assert "at least 33 %" in DecentralizedSGD(rounds=1).forecast(6) == GradientTracking(rounds=1).forecast(6)
     assert "at least 17 %" in ExactDiffusion(rounds=1).forecast(6)
-    assert "at least 6.7 %" in (slow := choco(rounds=1, pace=0.2).forecast(6))
+    assert "at least 6.7 %" in (slow := choco(rounds=1, gamma=0.2).forecast(6))
     assert "slows that down" in slow
     assert DecentralizedSGD(rounds=1, byzantine=1).forecast(6) == ""
     assert "exact mean of their models after 3 rounds" in PushSum(
@@ -388,7 +388,7 @@ def test_lost_push_is_retransmitted() -> None:
 @pytest.mark.parametrize("since", [0.0, 0.35], ids=["the first model", "changes"])
 def test_replicas_resynchronize_after_message_loss(since: float) -> None:
     faults = FaultPlan(delay=(0.1, 0.1), partitions=(NetworkPartition(("peer-0", "peer-1"), since, since + 0.1),))
-    protocol = choco(codec=hs.quantize(4), pace=0.8, rounds=25, deadline=DEADLINE)
+    protocol = choco(codec=hs.quantize(4), gamma=0.8, rounds=25, deadline=DEADLINE)
     data = regression([6] * len(PEERS), features=600, names=PEERS)
     plan = Plan(protocol, LeastSquares(hs.SGD(1e-3)))
     outcome = hs.simulate(plan, data, faults=faults, record=("peer-2",)).raise_if_failed()
@@ -406,14 +406,14 @@ def test_replicas_resynchronize_after_message_loss(since: float) -> None:
 
 
 def test_choco_matches_paper_recursion_with_lossy_codec() -> None:
-    """``h += C(x - h)`` and ``x+ = x + pace * (W h - h) - g``, where ``C`` is top-1 sparsification."""
+    """``h += C(x - h)`` and ``x+ = x + gamma * (W h - h) - g``, where ``C`` is top-1 sparsification."""
     x, mixing = initial_models(), weights(Ring())
     h = x
     for t in range(1, ROUNDS + 1):
         residual = x - h
         h = h + np.where(np.abs(residual) == np.abs(residual).max(axis=1, keepdims=True), residual, 0)
         x = x + 0.4 * (mixing(t) @ h - h) - gradient_steps(x)
-    actual = models(run(choco(rounds=ROUNDS, deadline=DEADLINE, codec=hs.top_k(0.3), pace=0.4)))
+    actual = models(run(choco(rounds=ROUNDS, deadline=DEADLINE, codec=hs.top_k(0.3), gamma=0.4)))
     np.testing.assert_allclose(actual, x, rtol=0, atol=TOLERANCE)
 
 
@@ -425,19 +425,19 @@ def test_choco_consensus_rate_follows_step_size() -> None:
         ).raise_if_failed()
         return float(np.abs(models(outcome) - TRUE_MEAN).max())
 
-    assert consensus_error(codec=hs.top_k(0.34), pace=0.3) < 1e-6
-    assert consensus_error(codec=hs.quantize(4), pace=0.8) < 1e-6
+    assert consensus_error(codec=hs.top_k(0.34), gamma=0.3) < 1e-6
+    assert consensus_error(codec=hs.quantize(4), gamma=0.8) < 1e-6
 
 
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: choco(rounds=1, pace=0.0), "gamma"),
+        (lambda: choco(rounds=1, gamma=0.0), "gamma"),
         (lambda: GoSGD(rounds=1, evaluate_every=1), "different rounds"),
         (lambda: D2(rounds=1, topology=Ring()).forecast(6), "is -0.33, and must be above -1/3"),
         (lambda: D2(rounds=1, topology=RandomTargets()).forecast(6), "undirected"),
         (lambda: D2(rounds=1).forecast(2_000), "at most 1,000 peers, not 2,000; use ExactDiffusion"),
-        (lambda: choco(rounds=1, pace=1.1), "at most 1"),
+        (lambda: choco(rounds=1, gamma=1.1), "at most 1"),
         (lambda: choco(rounds=1, codec=hs.mean()), "Choco.codec"),
         (lambda: choco(rounds=1, topology=Exponential(one_peer=True)).forecast(6), "undirected"),
         (lambda: ExactDiffusion(rounds=1, topology=MixedRadix()).forecast(6), "static"),

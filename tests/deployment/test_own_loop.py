@@ -27,7 +27,7 @@ def test_state_survives_crashes_of_a_worker_and_a_node(tmp_path, monkeypatch, re
 
     def make_settings(name):
         binding = Binding(f"loader:{programs.__name__}:load_in_worker", options=options[name])
-        return NodeSettings(data={DATA: binding}, policy=replace(ANYTHING, code=CODE))
+        return NodeSettings(data={DATA: binding}, policy=replace(ANYTHING, allowed_imports=CODE))
 
     async def scenario():
         hub = HubSettings(policy=HubPolicy(allowed_imports=CODE))

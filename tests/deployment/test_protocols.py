@@ -75,11 +75,11 @@ REQUIRED_SETTINGS = {
     "mu": 0.1,
     "server_learning_rate": 0.1,
     "codec": '{ name = "quantize", bits = 8 }',
-    "pace": 1.0,
+    "gamma": 1.0,
     "edges": 1,
 }
 """Values of the settings that have no default."""
-SIZES = {"rounds": 3, "cohort": 4, "concurrency": 4, "buffer": 4, "turns": ["weight", "bias"]}
+SIZES = {"rounds": 3, "cohort": 4, "concurrency": 4, "buffer_size": 4, "alternating_tensors": ["weight", "bias"]}
 """Full participation and this model's tensor names, for the protocols that have these settings."""
 LEARNER = """
 [learner]

@@ -184,7 +184,7 @@ def test_byzantine_teacher_poisons_the_mean_but_not_the_median(lie: str) -> None
 
 @pytest.mark.parametrize("kind", [FedMD, FedDF])
 def test_secure_aggregation_of_logits_matches_mean(kind: Any) -> None:
-    protocol, bounded = kind(rounds=2, generated=20, distillation=DISTILLATION), hs.clip(50.0)
+    protocol, bounded = kind(rounds=2, synthetic_examples=20, distillation=DISTILLATION), hs.clip(50.0)
     stages = bounded | hs.mean("uniform"), bounded | hs.secure_sum()
     plain, secure = (simulate(protocol, pipeline).states["server"] for pipeline in stages)
     np.testing.assert_allclose(secure.scores.array, plain.scores.array, atol=1e-2)  # type: ignore[attr-defined]

@@ -27,7 +27,9 @@ HEAD = MLP(hidden=(16,), classes=3)
 
 
 def plan(learner: Any = HEAD, **settings: Any) -> hs.Plan:
-    return hs.Plan(FedGKT(**{"rounds": 2, "width": 4, "lessons": DISTILLATION, "deadline": 10.0, **settings}), learner)
+    return hs.Plan(
+        FedGKT(**{"rounds": 2, "width": 4, "distillation": DISTILLATION, "deadline": 10.0, **settings}), learner
+    )
 
 
 def test_training_follows_gradient_of_label_and_distillation_loss() -> None:
@@ -59,7 +61,7 @@ def test_training_follows_gradient_of_label_and_distillation_loss() -> None:
 @pytest.mark.slow
 def test_server_trains_on_features_and_clients_on_its_logits() -> None:
     run = laws.discloses_only(
-        plan(rounds=3, lessons=Distillation(epochs=10, optimizer=hs.Adam(0.02))), DATA,
+        plan(rounds=3, distillation=Distillation(epochs=10, optimizer=hs.Adam(0.02))), DATA,
         {"server": {Features}, "client": {ServerScores}}, record=("client-0",),
     )  # fmt: skip
     assert run.metrics["test_accuracy"] > 0.85

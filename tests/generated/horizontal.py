@@ -235,7 +235,7 @@ PERSONAL = [
     "choco",
 ]
 """The protocols that leave each party with a model of its own."""
-SETTINGS = {"hierarchical": {"cohort": 3}, "pfedme": {"pull": 1.0}, "choco": {"codec": hs.top_k(1.0)}}
+SETTINGS = {"hierarchical": {"cohort": 3}, "pfedme": {"lam": 1.0}, "choco": {"codec": hs.top_k(1.0)}}
 
 
 def _plan_protocol(name, parties):
@@ -243,7 +243,15 @@ def _plan_protocol(name, parties):
 
     kind = registry.find("protocols", name)
     required = [field.name for field in fields(kind) if is_required(field)]
-    known = {"rounds": 2, "cohort": parties, "edges": 1, "edge_rounds": 1, "clusters": 2, "buffer": 2, "concurrency": 3}
+    known = {
+        "rounds": 2,
+        "cohort": parties,
+        "edges": 1,
+        "edge_rounds": 1,
+        "clusters": 2,
+        "buffer_size": 2,
+        "concurrency": 3,
+    }
     learner = hs.learners.MLP(hidden=(4,), classes=2, **FULL_BATCH) if name in LAYERED else LEARNERS["softmax"]()
     settings = {field: known.get(field, 0.1) for field in required} | SETTINGS.get(name, {})
     if any(field.name == "batch_size" for field in fields(kind)):
@@ -266,7 +274,7 @@ for _name in (*OPTIMIZERS, *LAYERED):
         | ({"reorder_rows": "it splits each party's rows at random"} if _name in ("fedex", "perfedavg") else {}),
     )
 
-TREES = {"rounds": 6, "depth": 3, "learning_rate": 0.4}
+TREES = {"rounds": 6, "max_depth": 3, "learning_rate": 0.4}
 BINNING = ("scale_up", "scale_down", "shift", "duplicate", "regroup", "reorder_columns", "recode_categories")
 """The relations that may move bin edges or break ties between splits differently."""
 
@@ -276,14 +284,14 @@ def fit_xgboost(target, table, x=None):
 
     x = encode(table) if x is None else x
     objective = "reg:squarederror" if target == "amount" else "binary:logistic"
-    settings = {"objective": objective, "max_depth": TREES["depth"], "eta": TREES["learning_rate"], "max_bin": 64}
+    settings = {"objective": objective, "max_depth": TREES["max_depth"], "eta": TREES["learning_rate"], "max_bin": 64}
     rows = xgboost.DMatrix(x.to_numpy(), table.frame[target], weight=table.weights, nthread=1)
     booster = xgboost.train(settings | {"nthread": 1}, rows, TREES["rounds"])
     return {"quality": score(table, booster.predict(rows), target)}
 
 
 def plan_trees(learner, parties=3):
-    rate, depth = TREES["learning_rate"], TREES["depth"]
+    rate, depth = TREES["learning_rate"], TREES["max_depth"]
     if learner in ("log_loss", "squared_error"):
         trees = hs.learners.BoostedTrees(loss=learner, max_depth=depth, learning_rate=rate, min_samples_leaf=2)
         return hs.Plan(hs.FederatedGBDT(rounds=TREES["rounds"], reveal_histograms=True), trees)

@@ -56,8 +56,8 @@ def train(model, batches):
 
 SGD = hs.learners.SGD
 REQUIRED = {
-    "rounds": ROUNDS, "cohort": PARTIES, "concurrency": PARTIES, "buffer": PARTIES, "edges": 1, "mu": 0.1,
-    "server_learning_rate": 0.1, "pace": 0.5, "byzantine": 1, "bound": 2.0, "radius": 2.0, "share": 0.5,
+    "rounds": ROUNDS, "cohort": PARTIES, "concurrency": PARTIES, "buffer_size": PARTIES, "edges": 1, "mu": 0.1,
+    "server_learning_rate": 0.1, "gamma": 0.5, "byzantine": 1, "clip_norm": 2.0, "radius": 2.0, "fraction": 0.5,
     "noise_multiplier": 0.01, "epsilon": 8.0, "trusted": "p0", "model": make_network, "train": train,
     "estimator": "sklearn.linear_model:SGDClassifier",
 }  # fmt: skip
@@ -67,15 +67,15 @@ SETTINGS = {
     "mlp": {"optimizer": SGD(0.3), "batch_size": 16, "hidden": (8,)},
     "torch": {"optimizer": SGD(0.3), "batch_size": 16, "engine": "sequential"},
     "torch_loop": {"batch_size": 16, "model": make_imputing_network},
-    "boosted_trees": {"depth": 2, "least_rows": 2, "learning_rate": 0.5, "bins": 16},
+    "boosted_trees": {"max_depth": 2, "min_samples_leaf": 2, "learning_rate": 0.5, "max_bins": 16},
     "xgboost": {"params": {"objective": "binary:logistic", "max_depth": 2}},
     "lightgbm": {"params": {"objective": "binary", "min_data_in_leaf": 2}},
     "perfedavg": {"local_steps": 2},
-    "pfedme": {"local_steps": 2, "inner_steps": 2, "rate": 0.3, "pull": 2.0},
+    "pfedme": {"local_steps": 2, "inner_steps": 2, "local_learning_rate": 0.3, "lam": 2.0},
     "hierarchical": {"cohort": PARTIES},
     "fedrep": {"head_epochs": 1},
-    "fedbabu": {"tuning_epochs": 1},
-    "boosting": {"shown": True, "rounds": 3},
+    "fedbabu": {"finetune_epochs": 1},
+    "boosting": {"reveal_histograms": True, "rounds": 3},
     "driver": {"main": small_driver.REFERENCE, "rounds": ROUNDS},
     "fedmd": {"rounds": 2},
     "feddf": {"rounds": 2},

@@ -17,7 +17,7 @@ SOURCES = {
     "impute": "&missing=mean",
     "keep": "&missing=keep",
 }
-SLOW_STAGES = {"proven_sum", "encrypted_sum"}
+SLOW_STAGES = {"verifiable_sum", "encrypted_sum"}
 """These run one round, which is too short for the accuracy oracle."""
 DEFAULTS = {
     "protocol": "fedavg", "stage": "mean", "learner": "mlp", "dtype": "float32", "source": "plain",
@@ -31,8 +31,8 @@ def make_plan(protocol, learner, stage, dtype, **changes):
     if not settings.keys() <= list_fields("learners", learner).keys():
         raise ConfigError(f"{learner} has no dtype")
     changes |= {"bagging": True} if protocol == "boosting" and learner != "boosted_trees" else {}
-    if stage == "correlated_gaussian" and "sampling" in list_fields("protocols", protocol):
-        changes["sampling"] = build("samplings", "turns")
+    if stage == "dp_ftrl" and "sampling" in list_fields("protocols", protocol):
+        changes["sampling"] = build("samplings", "round_robin")
     if stage in SLOW_STAGES and "rounds" in list_fields("protocols", protocol):
         changes["rounds"] = 1
     built = build("protocols", protocol, **changes)

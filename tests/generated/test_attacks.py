@@ -92,7 +92,7 @@ def test_attack_changes_updates_and_harms_the_mean_or_says_so(name: str, parties
     assert bool(issued) == is_harmless
     for text in (issued, run.summary(), report):
         assert ("did not harm the plain mean" in text) == is_harmless
-    assert "knows" in run.summary() and "knows" in report
+    assert "knowledge" in run.summary() and "knowledge" in report
 
 
 NEEDS_SPECIAL_MODEL = ("fedbn", "fedex_lora", "flora", "hetlora", "rolora")

@@ -120,7 +120,7 @@ def list_weight_cases():
 @pytest.mark.parametrize(("protocol", "learner"), list_weight_cases())
 def test_weight_acts_like_repeated_rows(protocol, learner, tmp_path):
     def shorten(group, name):
-        settings = {"batch_size": 100, "rounds": 2, "least_rows": 1}
+        settings = {"batch_size": 100, "rounds": 2, "min_rows": 1}
         return build(group, name, **{key: settings[key] for key in settings.keys() & list_fields(group, name).keys()})
 
     plan = hs.Plan(shorten("protocols", protocol), shorten("learners", learner))
@@ -223,7 +223,7 @@ def test_vertical_protocol_rejects_what_it_would_ignore(name, table):
 
 def test_weights_of_a_host_are_rejected(table):
     run = hs.simulate(
-        hs.Plan(build("protocols", "secureboost", level="toy")), load_vertical(table, host="&weight=time")
+        hs.Plan(build("protocols", "secureboost", security_level="toy")), load_vertical(table, host="&weight=time")
     )
     assert run.status == "failed" and not run.history
     assert "only the guest's apply" in run.cause + str(run.failures)
@@ -247,7 +247,7 @@ def test_harmless_settings_that_are_unused_warn(table):
         hs.simulate(make_plan("softmax", inputs={"modle": "run:a"}), data, inputs={"modle": earlier})
     with pytest.warns(UserWarning, match=r"DecentralizedSGD does not use a predefined test set"):
         hs.simulate(
-            hs.Plan(build("protocols", "dpsgd", rounds=1), plan.learner), hs.data.load(f"{source}&test={table}")
+            hs.Plan(build("protocols", "d_psgd", rounds=1), plan.learner), hs.data.load(f"{source}&test={table}")
         )
     codebook = {"time": {"mean": 30.0, "deviation": 20.0}}
     with pytest.warns(UserWarning, match=r"\[codebook\] entry 'time'"):

@@ -258,7 +258,7 @@ DRIVER_LEVELS = [
     if factor not in ("protocol", "runtime")  # over a network, a driver needs a coordinator
     for level in levels
 ]
-REJECTED_BY_DRIVER = {"gaussian", "correlated_gaussian", "two_server_sum", "encrypted_sum", "proven_sum"}
+REJECTED_BY_DRIVER = {"gaussian", "dp_ftrl", "two_server_sum", "encrypted_sum", "verifiable_sum"}
 """The server's own noise protects nobody from a driver, and the parties can hold it only to ``secure_sum``."""
 
 

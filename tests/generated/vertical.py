@@ -12,7 +12,7 @@ from tests.generated.horizontal import BINNING, TREES, by_id, fit_xgboost, score
 from tests.generated.queries import TARGETS, fit_glm
 from tests.generated.subject import Subject
 
-FAST_KEYS = {"level": "toy", "scheme": "okamoto-uchiyama"}
+FAST_KEYS = {"security_level": "toy", "scheme": "okamoto-uchiyama"}
 EXEMPT = {"regroup": "the parties hold columns", "training_options": "they are meant to change a training"}
 COMPLETE = EXEMPT | {"missing": "the joined fit drops the rows that Hansa imputes"}
 SUBJECTS = {}
@@ -64,7 +64,7 @@ def _intersect_sets(table):
     return {"pairs": [(id, id) for id in sorted(common)]}
 
 
-for _name, _method in (("ecdh", "ecdh"), ("kkrt", "oblivious_transfer"), ("ids_only", None)):
+for _name, _method in (("ecdh", "ecdh"), ("kkrt", "kkrt"), ("ids_only", None)):
     _exempt = EXEMPT | {"duplicate": "copies have new IDs"}
     SUBJECTS[f"psi.{_name}"] = Subject(
         ("protocols:psi",), ("id",), partial(_intersect, _method), _intersect_sets, 0, _exempt

@@ -28,7 +28,7 @@ ALGORITHMS = [
 NEEDING_TORCH = {"fedsgd", "perfedavg", "pfedme", "mimelite", "fedsam", "moon", "fedmd", "feddf", "fedgkt", "one_shot"}
 """The algorithms that a user's own loop cannot follow."""
 
-DISTILLATION = {"generated": 12, "distillation": hs.distillation.Distillation(epochs=2, optimizer=hs.SGD(0.1))}
+DISTILLATION = {"synthetic_examples": 12, "distillation": hs.distillation.Distillation(epochs=2, optimizer=hs.SGD(0.1))}
 SETTINGS = {
     "fedprox": {"mu": 0.1},
     "pfedme": {"local_steps": 2, "inner_steps": 2},

@@ -24,7 +24,7 @@ CLIP_NORM = 0.05
 """Some of the updates are longer than this, and some are shorter."""
 
 ROBUST_RULES = (
-    "median trimmed_mean meamed krum multi_krum bulyan mda caf centered_clip geometric_median dnc fl_trust flame"
+    "median trimmed_mean meamed krum multi_krum bulyan mda caf centered_clip geometric_median dnc fltrust flame"
     " foolsgold fed_mgda norm_bound"
 )
 PIPELINES = [
@@ -32,27 +32,27 @@ PIPELINES = [
     "adaptive_clip mean",
     # Central and local DP.
     "clip mean gaussian",
-    "clip mean correlated_gaussian",
-    *(f"clip {noise} mean" for noise in ("gaussian_each", "laplace_each", "duchi", "priv_unit")),
+    "clip mean dp_ftrl",
+    *(f"clip {noise} mean" for noise in ("local_gaussian", "local_laplace", "duchi", "priv_unit")),
     # Secure sums, with and without distributed DP.
-    *(f"clip {stage}" for stage in ("secure_sum", "encrypted_sum", "two_server_sum", "proven_sum")),
+    *(f"clip {stage}" for stage in ("secure_sum", "encrypted_sum", "two_server_sum", "verifiable_sum")),
     *(f"clip {noise} secure_sum" for noise in ("skellam", "discrete_gaussian")),
     # Robust rules, and what precedes them.
     *ROBUST_RULES.split(),
     *(f"{stage} median" for stage in ("arc", "nnm", "bucketing", "screen", "quarantine", "worker_momentum")),
     # Compression, and the defence against gradient inversion.
-    *(f"{codec} mean" for codec in ("quantize", "top_k", "random_k", "count_sketch", "one_bit", "low_rank", "soteria")),
+    *(f"{codec} mean" for codec in ("quantize", "top_k", "random_k", "count_sketch", "signsgd", "powersgd", "soteria")),
 ]
-IN_CI = {"clip mean", "clip mean gaussian", "clip gaussian_each mean", "clip secure_sum", "krum", "top_k mean"}
+IN_CI = {"clip mean", "clip mean gaussian", "clip local_gaussian mean", "clip secure_sum", "krum", "top_k mean"}
 SETTINGS = {
     "clip": {"clip_norm": CLIP_NORM},
     "adaptive_clip": {"initial_bound": CLIP_NORM},
     "mean": {"weights": "uniform"},
-    "correlated_gaussian": {"correlation": registry.find("correlations", "tree")(restart=2)},
+    "dp_ftrl": {"correlation": registry.find("correlations", "tree")(restart=2)},
     "centered_clip": {"radius": CLIP_NORM},
     **{codec: {"fraction": 0.5} for codec in ("top_k", "random_k", "count_sketch")},
-    "fl_trust": {"trusted": "p0"},
-    "proven_sum": {"linf_bound": CLIP_NORM / 2},
+    "fltrust": {"trusted": "p0"},
+    "verifiable_sum": {"linf_bound": CLIP_NORM / 2},
 }
 COMMON_SETTINGS = {"byzantine": 1, "noise_multiplier": 0.5, "epsilon": 8.0}
 
@@ -67,7 +67,7 @@ def build_stage(name):
 def train_with(pipeline, device, **settings):
     names = pipeline.split()
     aggregation = compose([build_stage(name) for name in names], names)
-    sampling = {"sampling": hs.horizontal.RoundRobin()} if "correlated_gaussian" in names else {}
+    sampling = {"sampling": hs.horizontal.RoundRobin()} if "dp_ftrl" in names else {}
     protocol = hs.FedAvg(rounds=2, cohort=PARTIES, quorum=1.0, **sampling)
     learner = Torch(model=dense, optimizer=hs.SGD(0.1), device=device)
     return summarize(simulate(protocol, learner, make_unequal_parties(PARTIES), aggregation=aggregation, **settings))

@@ -169,7 +169,7 @@ class _Rounds(_Replay):
 class _Buffered(_Replay):
     def __init__(self, protocol: FedBuff, data: SmallData, params: Params) -> None:
         _Replay.__init__(self, protocol, data, params)
-        self.enough = protocol.buffer
+        self.enough = protocol.buffer_size
         self.models = [params]
 
     def step(self, round: int) -> None:

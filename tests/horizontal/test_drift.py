@@ -79,7 +79,11 @@ def test_fedexp_extrapolates_when_updates_disagree() -> None:
         mean = deltas.mean(0)
         rates.append(min(3.0, max(1.0, float((deltas**2).sum() / (2 * len(deltas) * (mean @ mean + 1e-3))))))
         w = w + rates[-1] * mean
-    outcome = run(hs.FedExP(**settings(most=3.0, average_iterates=False)), DATA, aggregation=hs.mean("uniform"))
+    outcome = run(
+        hs.FedExP(**settings(max_server_learning_rate=3.0, average_iterates=False)),
+        DATA,
+        aggregation=hs.mean("uniform"),
+    )
     assert_matches(model(outcome), w)
     assert values(outcome, "server_learning_rate") == pytest.approx(rates)
     assert min(rates) < 3.0 == max(rates), "the limit was never reached, or always"
@@ -128,7 +132,7 @@ def test_bias_probe_tolerates_large_logits() -> None:
         hs.FedCM(**settings(alpha=1.0)),
         hs.AdaBest(**settings(beta=0.0, mu=0.0, weights="examples")),
         hs.MimeLite(**settings(momentum=0.0)),
-        hs.FedExP(**settings(most=1.0)),
+        hs.FedExP(**settings(max_server_learning_rate=1.0)),
     ],
 )
 def test_each_reduces_to_fedavg(protocol: Any) -> None:
@@ -217,7 +221,7 @@ def test_unsupported_configuration_is_rejected() -> None:
         with pytest.raises(PlanError, match="needs a learner whose optimizer is SGD"):
             hs.Plan(kind(**settings()), adam)
     with pytest.raises(ConfigError, match=r"FedExP\.max_server_learning_rate must be at least 1"):
-        hs.FedExP(**settings(most=0.5))
+        hs.FedExP(**settings(max_server_learning_rate=0.5))
 
 
 def test_adabests_drift_estimate_decays_with_staleness() -> None:

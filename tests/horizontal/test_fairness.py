@@ -36,11 +36,11 @@ def test_term_weights_clients_by_exponential_loss(aggregation: Any) -> None:
 
 
 def test_afl_weights_accumulate_losses() -> None:
-    actual = model(run(hs.AFL(**settings(weight_rate=0.3)), DATA))
+    actual = model(run(hs.AFL(**settings(lambda_learning_rate=0.3)), DATA))
     assert_matches(actual, tilted_fedavg(6, lambda losses: 0.3 * losses.sum(0), np.array(SIZES)))
 
 
-@pytest.mark.parametrize("protocol", [hs.TERM(**settings(tilt=0.0)), hs.AFL(**settings(weight_rate=0.0))])
+@pytest.mark.parametrize("protocol", [hs.TERM(**settings(tilt=0.0)), hs.AFL(**settings(lambda_learning_rate=0.0))])
 def test_each_reduces_to_fedavg(protocol: Any) -> None:
     np.testing.assert_allclose(model(run(protocol, DATA)), model(run(hs.FedAvg(**settings()), DATA)), atol=1e-13)
 
@@ -53,7 +53,7 @@ def test_worst_client_loss_improves() -> None:
 
     plain = losses(hs.FedAvg(**settings(rounds=40)))
     assert losses(hs.TERM(**settings(rounds=40, tilt=3.0)))[-1] < 0.92 * plain[-1]
-    agnostic = losses(hs.AFL(**settings(rounds=40, weight_rate=0.3)))
+    agnostic = losses(hs.AFL(**settings(rounds=40, lambda_learning_rate=0.3)))
     assert agnostic[-1] < 0.88 * plain[-1]
     assert agnostic[-1] - agnostic[1] < 0.03, "at the minimax optimum, clients with nonzero weight have equal losses"
 

@@ -34,7 +34,7 @@ def fleet(count: int, slow: int, factor: float = 20.0) -> Devices:
 
 
 def settings(**more: Any) -> dict[str, Any]:
-    return {"rounds": 12, "concurrency": 4, "buffer": 2, "evaluation": QUIET, **more}
+    return {"rounds": 12, "concurrency": 4, "buffer_size": 2, "evaluation": QUIET, **more}
 
 
 def oracle(
@@ -206,9 +206,9 @@ def test_staleness_factors(staleness: Staleness, tau: int, factor: float) -> Non
     [
         {"rounds": 0},
         {"concurrency": 0},
-        {"buffer": 0},
-        {"buffer": 5},
-        {"buffer": 1.5},
+        {"buffer_size": 0},
+        {"buffer_size": 5},
+        {"buffer_size": 1.5},
         {"max_staleness": -1},
         {"deadline": float("inf")},
         {"deadline": 0.0},

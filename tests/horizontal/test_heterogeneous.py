@@ -124,7 +124,7 @@ def batch_gradient(index: int, rows: Any, at: Vector) -> Vector:
 @pytest.mark.parametrize(("kind", "parts"), [("first_order", 2), ("hessian_free", 3)])
 def test_perfedavg_matches_paper(kind: Any, parts: int) -> None:
     """Least squares has a constant Hessian, so the Hessian-free step must equal the exact MAML gradient."""
-    settings: Any = {"inner_rate": 0.3, "local_steps": 2, "batch_size": 3, "approximation": kind}
+    settings: Any = {"inner_learning_rate": 0.3, "local_steps": 2, "batch_size": 3, "approximation": kind}
     learner = LeastSquares(optimizer=hs.SGD(0.1))
     first, ends = learner.init(Key.root(0).child("server/init"), DATA.example).flat, []
     for index, name in enumerate(DATA.names):
@@ -160,7 +160,7 @@ def test_perfedavg_personalizes_with_one_gradient_step() -> None:
 def test_pfedme_matches_closed_form() -> None:
     """At the proximal point ``theta``, ``pull * (w - theta) = grad F(theta)``, which gives each step in closed form."""
     learner: Any = LeastSquares(optimizer=hs.SGD(0.2))
-    settings: Any = {"pull": 2.0, "rate": 0.1, "local_steps": 2, "inner_steps": 60, "batch_size": 100}
+    settings: Any = {"lam": 2.0, "local_learning_rate": 0.1, "local_steps": 2, "inner_steps": 60, "batch_size": 100}
     first = learner.init(Key.root(0).child("server/init"), DATA.example).flat
     moves = []
     for index, (x, y) in enumerate(DATA.arrays):

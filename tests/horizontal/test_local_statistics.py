@@ -116,6 +116,6 @@ def test_local_statistics_belong_to_the_global_model() -> None:
 
 
 def test_global_model_without_statistics_is_not_a_baseline() -> None:
-    evaluation = hs.Evaluation(compare=hs.horizontal.PersonalizationBaselines(("common",)))
+    evaluation = hs.Evaluation(compare=hs.horizontal.PersonalizationBaselines(("global",)))
     with pytest.raises(ConfigError, match="no complete global model"):
         hs.simulate(plan(hs.FedAvg(rounds=1, cohort=3, evaluation=evaluation)), DATA).raise_if_failed()

@@ -17,7 +17,7 @@ from hansa.testing import regression
 from tests.horizontal.engine.baseline_clients import DECAYED_LEARNER, LEARNER, make_client_data
 
 DATA = hs.data.from_parties({f"p{number}": make_client_data((0.2, 0.3, 0.5), 30) for number in range(8)})
-WITH_UNSEEN = hs.Evaluation(parties=2, held_out_clients=3, compare=PersonalizationBaselines(("common", "tuned")))
+WITH_UNSEEN = hs.Evaluation(parties=2, held_out_clients=3, compare=PersonalizationBaselines(("global", "finetuned")))
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ print(json.dumps(results))
 FEDAVG = '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 4\n'
 SOFTMAX = '[learner]\nname = "softmax"\n'
 DATA = '[data]\nsource = "{}"\nparties = 4\npartition = "iid"\n'
-SECURE = '[[aggregation]]\nname = "clip"\nbound = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
+SECURE = '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
 FILES = {
     "many.toml": FEDAVG + '[learner]\nname = "torch"\nmodel = "m:M"\n' + SECURE + DATA.format("excel:t.xlsx"),
     "secure.toml": FEDAVG + SOFTMAX + SECURE + DATA.format("sklearn:digits"),
@@ -38,8 +38,8 @@ FILES = {
     "lightning.toml": FEDAVG + '[learner]\nname = "lightning"\nmodel = "m:M"\n',
     "psi.toml": '[protocol]\nname = "psi"\n[data.roles]\nguest = "hf:a"\nhost = { b = "parquet:b" }\n',
     "cox.toml": '[protocol]\nname = "analysis"\nquery = { name = "cox" }\n' + DATA.format("hf:a"),
-    "hub/hub.toml": 'console = "a:1"\n[store]\nurl = "postgresql://db/h"\nobjects = "s3://b"\n',
-    "node/node.toml": 'traces = "http://a"\n[data.t]\nsource = "parquet:t"\n[policy]\nlearners = ["torch", "mlp"]\n',
+    "hub/hub.toml": 'console = "a:1"\n[store]\nurl = "postgresql://db/h"\nobject_store_url = "s3://b"\n',
+    "node/node.toml": 'otlp_endpoint = "http://a"\n[data.t]\nsource = "parquet:t"\n[policy]\nlearners = ["torch", "mlp"]\n',
     "run/plan.toml": '[learner]\nname = "sklearn"\n',
 }
 EXTRAS = {

@@ -40,12 +40,12 @@ def reference_tree(codes: Array, grad_hess: Array, rows: Array, depth: int, conf
 
     best, best_left = config.min_split_gain, None
     for feature, column in enumerate(codes if depth else ()):
-        bins = list(range(config.bins - 1))
+        bins = list(range(config.max_bins - 1))
         if feature in config.categorical:
             mean = np.divide(*grad_hess[rows].sum(axis=0))
             sums = [grad_hess[rows[column[rows] == b]].sum(axis=0) for b in bins]
             bins.sort(key=lambda b: (sums[b][0] + 10.0 * mean) / (sums[b][1] + 10.0))
-        for missing in ([], [config.bins - 1]):
+        for missing in ([], [config.max_bins - 1]):
             for threshold in range(1, len(bins) + 1):
                 left = np.isin(column[rows], bins[:threshold] + missing)
                 if config.min_samples_leaf <= left.sum() <= len(rows) - config.min_samples_leaf:
@@ -66,11 +66,13 @@ def reference_tree(codes: Array, grad_hess: Array, rows: Array, depth: int, conf
 @given(st.integers(0, 2**32 - 1), st.sampled_from([0.0, 1.0]), st.sampled_from([1, 5]))
 def test_tree_matches_brute_force_reference(seed: int, l2: float, min_samples_leaf: int) -> None:
     x, y = make_table(seed, 40)
-    config = replace(SMALL, rounds=1, depth=2, bins=8, categorical=(2,), l2=l2, min_samples_leaf=min_samples_leaf)
+    config = replace(
+        SMALL, rounds=1, max_depth=2, max_bins=8, categorical=(2,), l2=l2, min_samples_leaf=min_samples_leaf
+    )
     model = config.train(x, y)
     p = y.mean()
     grad_hess = grower.quantize(np.stack([p - y, np.full(len(y), p * (1 - p))], axis=1))
-    expected = reference_tree(model.bins.codes(x), grad_hess, np.arange(len(y)), config.depth, config)
+    expected = reference_tree(model.bins.codes(x), grad_hess, np.arange(len(y)), config.max_depth, config)
     np.testing.assert_allclose(model.scores(x)[:, 0] - model.start, expected, rtol=1e-9, atol=1e-12)
 
 
@@ -95,9 +97,9 @@ def test_quantized_histograms_are_order_independent() -> None:
 
 def test_leaf_wise_growth_matches_level_wise_without_leaf_limit() -> None:
     x, y = make_table(1, 300)
-    model, leaf_wise = SMALL.train(x, y), replace(SMALL, leaves=100).train(x, y)
+    model, leaf_wise = SMALL.train(x, y), replace(SMALL, max_leaves=100).train(x, y)
     assert model.scores(x).tobytes() == leaf_wise.scores(x).tobytes()
-    few = replace(SMALL, leaves=3).train(x, y)
+    few = replace(SMALL, max_leaves=3).train(x, y)
     assert {int((tree.column < 0).sum()) for tree in few.trees} == {3}
     assert all(tree.gain.max() == tree.gain[0] > 0 for tree in few.trees)
 
@@ -107,7 +109,11 @@ def test_early_stopping_keeps_best_validation_round(target: str) -> None:
     x, y = make_table(2, 400)
     y = {"two classes": y, "three classes": y + (x[:, 1] > 1), "numbers": y + np.nan_to_num(x[:, 0])}[target]
     config = replace(
-        SMALL, rounds=40, held_out=0.25, patience=4, loss="squared_error" if target == "numbers" else "log_loss"
+        SMALL,
+        rounds=40,
+        validation_fraction=0.25,
+        patience=4,
+        loss="squared_error" if target == "numbers" else "log_loss",
     )
     model = config.train(x, y, rng=Key.root(5))
     best = int(np.argmin(model.history)) + 1
@@ -130,7 +136,7 @@ def test_early_stopping_keeps_best_validation_round(target: str) -> None:
 def test_sample_weight_two_equals_duplicated_row() -> None:
     x, y = make_table(3)
     twice = np.arange(len(y)) < 20
-    config = replace(SMALL, bins=256, min_samples_leaf=1, rounds=1)
+    config = replace(SMALL, max_bins=256, min_samples_leaf=1, rounds=1)
     weighted = config.train(x, y, np.where(twice, 2.0, 1.0)).predict(x)
     np.testing.assert_allclose(weighted, config.train(np.r_[x, x[twice]], np.r_[y, y[twice]]).predict(x), rtol=1e-5)
 
@@ -173,7 +179,7 @@ def test_feature_importance_ranks_informative_features_first() -> None:
         ({"categorical": (2,)}, np.zeros((4, 2)), np.arange(4) % 2, "names a column that is not among the 2"),
         ({"bins": 257}, None, None, "between 3 and 256"),
         ({"top": 0.7, "other": 0.5}, None, None, "together they must be in"),
-        ({"held_out": 1.0}, None, None, "validation_fraction must be in"),
+        ({"validation_fraction": 1.0}, None, None, "validation_fraction must be in"),
         ({"loss": "log"}, None, None, "loss 'log' is unknown"),
     ],
 )

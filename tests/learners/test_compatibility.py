@@ -126,13 +126,13 @@ PROTOCOL_SETTINGS = {
     "cohort": 3,
     "mu": 0.1,
     "concurrency": 3,
-    "buffer": 2,
+    "buffer_size": 2,
     "edges": 1,
     "main": small_driver.REFERENCE,
 }
-SHORT = {"head_epochs": 2, "tuning_epochs": 2, "local_steps": 2, "inner_steps": 1}
+SHORT = {"head_epochs": 2, "finetune_epochs": 2, "local_steps": 2, "inner_steps": 1}
 NEEDS_OTHER_INPUTS = {
-    "fedbn", "rolora", "fedex_lora", "flora", "hetlora", "fedmd", "feddf", "fedgkt", "one_shot", "split_network",
+    "fedbn", "rolora", "fedex_lora", "flora", "hetlora", "fedmd", "feddf", "fedgkt", "one_shot", "split_learning",
 }  # fmt: skip
 """Protocols that need BatchNorm, adapters, public data or vertical data, which their own tests provide."""
 
@@ -193,7 +193,7 @@ def test_pair_completes_or_is_rejected_before_round_one(name, is_lazy, tmp_path,
     if is_lazy and get_capabilities(learner).lazy_data in ("supported", "preferred"):
         assert completed >= {"fedavg", "cyclic", "fedbuff", "hierarchical", "cross_site"}
     if name == "torch_loop":
-        assert completed >= {"scaffold", "ditto", "dpsgd", "gosgd", "cyclic", "fedbuff", "hierarchical", "cross_site"}
+        assert completed >= {"scaffold", "ditto", "d_psgd", "gosgd", "cyclic", "fedbuff", "hierarchical", "cross_site"}
 
 
 @pytest.mark.parametrize(
@@ -201,8 +201,8 @@ def test_pair_completes_or_is_rejected_before_round_one(name, is_lazy, tmp_path,
     [
         hs.FedProx(rounds=1, cohort=3, mu=0.1),
         registry.find("protocols", "feddyn")(rounds=1, cohort=3),
-        registry.find("protocols", "dpsgd")(rounds=1),
-        hs.FedAvg(rounds=1, cohort=3, evaluation=Evaluation(compare=PersonalizationBaselines(("tuned",)))),
+        registry.find("protocols", "d_psgd")(rounds=1),
+        hs.FedAvg(rounds=1, cohort=3, evaluation=Evaluation(compare=PersonalizationBaselines(("finetuned",)))),
     ],
 )
 def test_rejection_names_algorithm_and_learner(protocol):
@@ -212,7 +212,7 @@ def test_rejection_names_algorithm_and_learner(protocol):
 
 
 def test_gossip_can_leave_the_length_of_training_to_the_learner(tmp_path):
-    plan = hs.Plan(registry.find("protocols", "dpsgd")(rounds=1, steps="epochs"), make_learner("sklearn"))
+    plan = hs.Plan(registry.find("protocols", "d_psgd")(rounds=1, steps="epochs"), make_learner("sklearn"))
     (tmp_path / "plan.toml").write_text(plan.to_toml())
     assert hs.simulate(hs.Plan.load(tmp_path / "plan.toml"), make_data(False)).status == "completed"
 
@@ -224,7 +224,7 @@ def test_comparison_on_lazy_data():
         )
         return hs.simulate(hs.Plan(protocol, make_learner("torch_loop")), make_data(True), workers=1)
 
-    metrics = run("common", "tuned", "local").raise_if_failed().metrics
+    metrics = run("global", "finetuned", "local").raise_if_failed().metrics
     assert "party_local_loss" in metrics and not any("examples" in name for name in metrics)
     with pytest.raises(ConfigError, match=r"PersonalizationBaselines needs arrays.*'prior'.*TorchLoop"):
         run("prior")

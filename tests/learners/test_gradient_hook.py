@@ -93,7 +93,7 @@ def test_fednova_follows_momentum_of_several_optimizers(nesterov):
 
 @pytest.mark.parametrize("steps", [1, 5])
 def test_step_limit_stops_or_repeats_the_loop(steps):
-    assert_same_run(registry.find("protocols", "dpsgd")(rounds=2, steps=steps), train, SGD(0.1))
+    assert_same_run(registry.find("protocols", "d_psgd")(rounds=2, steps=steps), train, SGD(0.1))
 
 
 @pytest.mark.slow

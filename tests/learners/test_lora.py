@@ -58,7 +58,7 @@ def make_learner(base: Path, **settings: Any) -> Torch:
     [
         ({"base": "distilgpt2"}, "must be 'hf:'"),
         ({"base": "hf:"}, "must be 'hf:'"),
-        ({"base": "hf:one", "fixed_a": True, "folds": True}, "mutually exclusive"),
+        ({"base": "hf:one", "freeze_a": True, "exchange_base_weights": True}, "mutually exclusive"),
         ({"rank": 0}, "rank must be an integer of at least 1"),
         ({"alpha": 0}, "alpha must be an integer of at least 1"),
         ({"classes": 1}, "at least 2, not 1"),
@@ -86,7 +86,7 @@ def test_base_must_be_listed_in_policy() -> None:
 @pytest.mark.slow
 def test_only_adapters_and_the_new_head_are_trained(bases: Path) -> None:
     classifier, model = make_learner(bases / "bert", classes=3), make_learner(bases / "llama")
-    half = make_learner(bases / "llama", fixed_a=True)
+    half = make_learner(bases / "llama", freeze_a=True)
     names = classifier.init(KEY, CLASSES).layout.names
     assert all("lora_" in name or ".classifier." in name for name in names) and len(names) == 6
     assert all("lora_" in name for name in model.init(KEY, NEXT).layout.names)
@@ -163,7 +163,7 @@ def test_invalid_base_raises_one_line_error(bases: Path, tmp_path: Path) -> None
     for model, message in (
         (make_learner(tmp_path), "cannot be loaded"),
         (make_learner(bases / "bert"), "is bidirectional"),
-        (make_learner(bases / "llama", targets=("nothing",)), "LoRA.target_modules do not match"),
+        (make_learner(bases / "llama", target_modules=("nothing",)), "LoRA.target_modules do not match"),
     ):
         with pytest.raises(ConfigError, match=message) as raised:
             model.init(KEY, NEXT)

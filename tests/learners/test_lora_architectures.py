@@ -84,7 +84,7 @@ def test_dropout_acts_and_checkpointing_changes_nothing(tmp_path):
     plain, dropped = fit("plain"), fit("dropout")
     assert np.abs(dropped - plain).max() > 1e-3
     assert np.abs(fit("plain", dropout=0.5) - plain).max() > 1e-3
-    np.testing.assert_allclose(fit("dropout", checkpointing=True), dropped, atol=1e-6)
+    np.testing.assert_allclose(fit("dropout", gradient_checkpointing=True), dropped, atol=1e-6)
     module, calls = LoRA(base=f"hf:{tmp_path / 'plain'}", classes=3, gradient_checkpointing=True)(), []
     module.model.get_base_model().bert.encoder.layer[0].intermediate.register_forward_pre_hook(
         lambda *_: calls.append(1)

@@ -59,7 +59,7 @@ def test_frozen_tensors_are_unchanged_and_may_differ_by_party(learner: Any) -> N
 @ALL_LEARNERS
 def test_proximal_term_is_centred_on_received_model(learner: Any) -> None:
     """One full-batch step from ``start``: the proximal term must pull towards the received model, not ``start``."""
-    learner = replace(learner, optimizer=SGD(0.1), **({"clip_gradient": None} if isinstance(learner, Torch) else {}))
+    learner = replace(learner, optimizer=SGD(0.1), **({"max_grad_norm": None} if isinstance(learner, Torch) else {}))
     params = learner.init(Key.root(9), DATAS[0])
     start = params + RNG.normal(size=params.size)
     linear = RNG.normal(size=params.size)

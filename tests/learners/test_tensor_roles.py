@@ -366,8 +366,8 @@ def test_algorithm_respects_roles(name):
 
 
 STAGE_SETTINGS = {
-    "bound": 1.0, "byzantine": 1, "radius": 1.0, "trusted": "p0", "rule": hs.trimmed_mean(1), "groups": 3, "share": 0.5,
-    "noise_multiplier": 0.5, "epsilon": 5.0, "correlation": BLT(min_separation=1), "least": 3,
+    "clip_norm": 1.0, "byzantine": 1, "radius": 1.0, "trusted": "p0", "rule": hs.trimmed_mean(1), "groups": 3, "fraction": 0.5,
+    "noise_multiplier": 0.5, "epsilon": 5.0, "correlation": BLT(min_separation=1), "min_group_size": 3,
 }  # fmt: skip
 
 
@@ -375,7 +375,9 @@ def make_plans(name, protocol, learner):
     """Yield the shortest valid plans that contain the stage."""
     make = registry.find("stages", name)
     required = [
-        key for key, part in inspect.signature(make).parameters.items() if part.default is part.empty or key == "least"
+        key
+        for key, part in inspect.signature(make).parameters.items()
+        if part.default is part.empty or key == "min_group_size"
     ]
     stage, clip = make(**{key: STAGE_SETTINGS[key] for key in required}), hs.clip(1.0)
     for stages in (

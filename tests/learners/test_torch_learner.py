@@ -190,8 +190,8 @@ def test_mismatched_parameters_are_rejected() -> None:
         ("batch_size", 2.5, "an integer"),
         ("epochs", -1, "at least 1"),
         ("steps", 0, "at least 1"),
-        ("clip_gradient", 0.0, "above 0"),
-        ("clip_gradient", float("nan"), "finite"),
+        ("max_grad_norm", 0.0, "above 0"),
+        ("max_grad_norm", float("nan"), "finite"),
         ("model", 5, "must be a module"),
     ],
 )
@@ -297,7 +297,7 @@ def test_read_only_arrays_cause_no_warning() -> None:
 @pytest.mark.parametrize(
     ("engine", "settings_", "work", "message"),
     [
-        ("layerwise", {"model": linear(), "clip_gradient": 1.0}, LocalWork(), "clipping"),
+        ("layerwise", {"model": linear(), "max_grad_norm": 1.0}, LocalWork(), "clipping"),
         ("layerwise", {"model": linear(), "optimizer": Adam()}, LocalWork(), "Adam, not SGD"),
         ("layerwise", {"model": linear(), "precision": "bfloat16"}, LocalWork(), "precision"),
         (

@@ -42,7 +42,7 @@ XGBOOST = dict(
     )
 )
 LIGHTGBM = dict(zip(TARGETS, ("binary", "regression", "regression_l1", "poisson", "cox"), strict=True))
-SETTINGS = {"depth": 2, "bins": 16, "learning_rate": 0.5, "min_samples_leaf": 1}
+SETTINGS = {"max_depth": 2, "max_bins": 16, "learning_rate": 0.5, "min_samples_leaf": 1}
 QUIET = hs.Evaluation(every=0, parties=0)
 
 
@@ -276,7 +276,7 @@ def test_weighted_metrics_equal_those_of_repeated_rows(loss, metrics):
 def test_outlier_leaves_the_other_rows_resolved(how):
     x, y = np.column_stack([np.arange(ROWS) < 2, X]), np.append([1e7, -1e7], TARGETS["squared_error"][2:])
     x[:2, 0] = [1, -1]
-    settings = {"depth": 4, "learning_rate": 1.0, "l2": 0.0}
+    settings = {"max_depth": 4, "learning_rate": 1.0, "l2": 0.0}
     assert np.abs(train(how, "squared_error", y, x=x, **settings).predict(x) - y)[2:].mean() < 0.8
 
 

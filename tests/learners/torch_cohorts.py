@@ -98,8 +98,8 @@ def reference_fit(
                 offset += p.numel()
             optimizer.zero_grad()
             torch.autograd.backward(loss)
-            if learner.clip_gradient is not None:
-                nn.utils.clip_grad_norm_(model.parameters(), learner.clip_gradient)
+            if learner.max_grad_norm is not None:
+                nn.utils.clip_grad_norm_(model.parameters(), learner.max_grad_norm)
             optimizer.step()
             step += 1
         epoch += 1

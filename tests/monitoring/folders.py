@@ -16,7 +16,7 @@ rounds = 3
 
 [[aggregation]]
 name = "clip"
-bound = 10.0
+clip_norm = 10.0
 
 [[aggregation]]
 name = "mean"

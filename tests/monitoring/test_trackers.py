@@ -20,7 +20,7 @@ from hansa.monitoring.mlflow import MLflow, _sanitize_key
 from hansa.monitoring.tensorboard import TensorBoard
 from hansa.monitoring.wandb import WandB
 
-PLAN = 'name = "digits"\nseed = 7\n\n[protocol]\nname = "fedavg"\n\n[[aggregation]]\nname = "clip"\nbound = 10.0\n'
+PLAN = 'name = "digits"\nseed = 7\n\n[protocol]\nname = "fedavg"\n\n[[aggregation]]\nname = "clip"\nclip_norm = 10.0\n'
 TRAFFIC = {"TrainTask": {"messages": 4, "bytes": 400}}
 BASELINES = {"central": {"accuracy": 0.9}}
 
@@ -138,7 +138,7 @@ def test_mlflow_logs_values_and_final_status(mlflow_uri: str, status: Status, ml
     assert math.isnan(run.data.metrics["test_loss"])
     assert (run.data.tags["hansa.cause"], run.data.tags["hansa.digest"]) == ("because", "abc")
     path = Path(client.download_artifacts(run.info.run_id, "plan.toml"))
-    assert path.read_text() == PLAN.replace("bound = ", "clip_norm = ")
+    assert path.read_text() == PLAN.replace("clip_norm = ", "clip_norm = ")
 
 
 @pytest.mark.slow

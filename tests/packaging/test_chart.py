@@ -75,7 +75,7 @@ def test_pod_can_run_in_a_pool_with_gpus() -> None:
         ({"address": "wss://hub.example.org/hansa"}, template_hub()),
         ({"address": "h:1"}, 'console = "https://hub.example.org"'),  # valid only with the chart's metrics_listen
         ({"role": "node", "invitation": "i"}, template_node()),
-        ({"role": "node", "invitation": "i"}, '  # Zürich\t\\ {{ x }}\r\nhealth = "127.0.0.1:1"\r\n\r\n'),
+        ({"role": "node", "invitation": "i"}, '  # Zürich\t\\ {{ x }}\r\nmetrics_listen = "127.0.0.1:1"\r\n\r\n'),
         (GATEWAYS, template_gateway()),
     ],
     ids=["hub", "console", "node", "untidy", "gateway"],

@@ -28,10 +28,7 @@ from hansa.vertical import PSI, InformationValue, MPCRegression, SecureBoost, Ve
 PROTOCOLS = [registry.find("protocols", name) for name in registry.BUILT_IN["protocols"]]
 VERTICAL = sorted({kind for kind in PROTOCOLS if kind.__module__.startswith("hansa.vertical")}, key=str)
 KEYED = [
-    (kind, item.name)
-    for kind in VERTICAL
-    for item in fields(kind)
-    if item.name in ("security_level", "encryption")
+    (kind, item.name) for kind in VERTICAL for item in fields(kind) if item.name in ("security_level", "encryption")
 ]
 
 
@@ -145,7 +142,12 @@ def test_published_only_makes_every_default_vertical_plan_comply(kind):
 @pytest.mark.parametrize("kind", [kind for kind in VERTICAL if any(item.name == "scheme" for item in fields(kind))])
 def test_published_only_runs_on_textbook_paillier(kind, monkeypatch):
     monkeypatch.delattr(FixedBaseTable, "random")  # the source of all short exponents
-    short = {"epochs": 1, "trees": hs.learners.GradientBoosting(rounds=1, max_depth=1), "bins": 3, "level": "toy"}
+    short = {
+        "epochs": 1,
+        "trees": hs.learners.GradientBoosting(rounds=1, max_depth=1),
+        "bins": 3,
+        "security_level": "toy",
+    }
     if kind is hs.vertical.TransferLearning:  # it warns that epochs has no effect
         del short["epochs"]
     protocol = kind(**{item.name: short[item.name] for item in fields(kind) if item.name in short})
@@ -157,10 +159,10 @@ def test_published_only_runs_on_textbook_paillier(kind, monkeypatch):
 
 
 def test_published_only_selects_complete_graph():
-    plan = fedavg(hs.secure_sum(), cohort=500, published_only=True)
+    plan = fedavg(hs.secure_sum(), cohort=500, published_constructions_only=True)
     assert plan.aggregation == fedavg(hs.secure_sum(complete_graph=True), cohort=500).aggregation
     assert parse(plan.to_toml(), {})[0].digest == plan.digest
-    assert "published_only" not in fedavg().to_toml()
+    assert "published_constructions_only" not in fedavg().to_toml()
 
 
 @pytest.mark.parametrize(
@@ -174,8 +176,8 @@ def test_published_only_selects_complete_graph():
             lambda: hs.Plan(VerticalRegression(family="poisson"), published_constructions_only=True),
             'set family = "linear"',
         ),
-        (lambda: fedavg(encrypted_sum(scheme="rlwe"), published_only=True), 'set scheme = "paillier"'),
-        (lambda: fedavg(hs.discrete_gaussian(1.0) | hs.secure_sum(), published_only=True), "use skellam"),
+        (lambda: fedavg(encrypted_sum(scheme="rlwe"), published_constructions_only=True), 'set scheme = "paillier"'),
+        (lambda: fedavg(hs.discrete_gaussian(1.0) | hs.secure_sum(), published_constructions_only=True), "use skellam"),
     ],
 )
 def test_published_only_rejects_what_it_cannot_replace(build, remedy):
@@ -194,7 +196,9 @@ def test_rdp_only_epsilon_bounds_the_formula_of_agarwal_et_al(multiplier, steps,
 
 @pytest.mark.slow
 def test_published_only_calibrates_budget_with_the_rdp_bound():
-    default, published = (fedavg(privacy=hs.privacy.PrivacyBudget(3.0), published_only=flag) for flag in (False, True))
+    default, published = (
+        fedavg(privacy=hs.privacy.PrivacyBudget(3.0), published_constructions_only=flag) for flag in (False, True)
+    )
     assert c.DISCRETE_ACCOUNTING in default.constructions and not unpublished(published)
     assert 1.03 < published.aggregation.codec.noise_multiplier / default.aggregation.codec.noise_multiplier < 1.15
     assert published.protocol.terms().rounds == 2 and parse(published.to_toml(), {})[0] == published
@@ -211,7 +215,7 @@ def test_published_only_gives_the_same_result():
         for flag in (False, True)
     )
     assert default.raise_if_failed().metrics == published.raise_if_failed().metrics
-    assert 'level = "toy" the encryption protects nothing' in default.summary()
+    assert 'security_level = "toy" the encryption protects nothing' in default.summary()
 
 
 def test_plugin_is_undeclared_until_it_declares():

@@ -18,4 +18,4 @@ def test_host_features_help_and_labels_stay_hidden(real_data: Callable[[str], Pa
     auc, leak, guest_auc = split_learning.train_and_attack(data, epochs=5)
     assert auc > guest_auc + 0.02
     assert leak < 0.75  # the strongest attack at its worst epoch; about 0.64 on this subset
-    assert split_learning.train_and_attack(data, epochs=5, hide_labels="none")[1] > 0.95
+    assert split_learning.train_and_attack(data, epochs=5, label_defense="none")[1] > 0.95

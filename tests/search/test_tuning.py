@@ -47,7 +47,7 @@ trials = {trials}
 NOISE = """
 [[aggregation]]
 name = "clip"
-bound = 1.0
+clip_norm = 1.0
 [[aggregation]]
 name = "mean"
 weights = "uniform"
@@ -115,7 +115,7 @@ def test_median_pruner_stops_trial_below_median(tmp_path: Path) -> None:
 BUDGET = """
 [[aggregation]]
 name = "clip"
-bound = 1.0
+clip_norm = 1.0
 [[aggregation]]
 name = "mean"
 weights = "uniform"
@@ -142,7 +142,7 @@ def test_interrupted_trial_is_charged_full_budget(tmp_path: Path, monkeypatch: p
     "space",
     [
         '"privacy.epsilon" = [50.0]',
-        '"aggregation" = [[{ name = "clip", bound = 1.0 }, { name = "mean", weights = "uniform" }, { name = "gaussian", noise_multiplier = 1.0 }]]',
+        '"aggregation" = [[{ name = "clip", clip_norm = 1.0 }, { name = "mean", weights = "uniform" }, { name = "gaussian", noise_multiplier = 1.0 }]]',
     ],
 )
 @pytest.mark.filterwarnings(

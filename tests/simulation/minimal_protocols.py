@@ -13,7 +13,7 @@ from tests.generated import small_driver
 from tests.required_settings import is_required
 
 SETTINGS = {
-    "rounds": 3, "cohort": 4, "concurrency": 5, "buffer": 2, "mu": 0.1, "server_learning_rate": 0.1, "codec": hs.quantize(8), "pace": 0.5,
+    "rounds": 3, "cohort": 4, "concurrency": 5, "buffer_size": 2, "mu": 0.1, "server_learning_rate": 0.1, "codec": hs.quantize(8), "gamma": 0.5,
     "population": "phones",
     "edges": {"east": tuple(f"client-{i}" for i in range(6)), "west": tuple(f"client-{i}" for i in range(6, 12))},
 }  # fmt: skip
@@ -43,7 +43,7 @@ def build_minimal_protocol(name: str) -> Protocol:
     kind = registry.find("protocols", name)
     required = [field.name for field in fields(kind) if is_required(field)]
     assert not set(required) - set(SETTINGS), f"{name}: give its settings a value in SETTINGS"
-    turns = {"turns": ("weight", "bias")} if name == "rolora" else {}  # its default is for adapters
+    turns = {"alternating_tensors": ("weight", "bias")} if name == "rolora" else {}  # its default is for adapters
     quick = {"local_steps": 3, "inner_steps": 2} if name == "pfedme" else {}
     scale = {"scale": 1.5} if any(field.name == "scale" for field in fields(kind)) else {}
     public = {"generated": 9} if any(field.name == "generated" for field in fields(kind)) else {}

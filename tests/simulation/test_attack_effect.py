@@ -52,7 +52,7 @@ def test_attack_gets_the_least_knowledge_that_it_needs(attack: Attack, knowledge
 
 
 def test_default_knowledge_reads_as_in_earlier_releases() -> None:
-    assert Mimic().knows == "corrupt"
+    assert Mimic().knowledge == "corrupt"
     assert "knowledge='corrupt'" in repr(Mimic())
 
 

@@ -128,13 +128,13 @@ name = "softmax"
     ("tables", "pattern"),
     [
         (
-            '[[aggregation]]\nname = "mean"\n[[aggregation]]\nname = "clip"\nbound = 1.0\n',
+            '[[aggregation]]\nname = "mean"\n[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n',
             "'clip' cannot follow 'mean'",
         ),
         ('[[aggregation]]\nname = "mean"\n[[aggregation]]\nname = "mean"\n', "'mean' cannot follow 'mean'.*once"),
-        ('[[aggregation]]\nname = "clip"\nbound = 1.0\n', "no stage aggregates"),
+        ('[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n', "no stage aggregates"),
         (
-            '[[aggregation]]\nname = "clip"\nbound = 1.0\n' * 2 + '[[aggregation]]\nname = "mean"\n',
+            '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n' * 2 + '[[aggregation]]\nname = "mean"\n',
             "'clip' cannot follow 'clip'",
         ),
     ],

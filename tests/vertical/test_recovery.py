@@ -64,7 +64,7 @@ def rows(owner: Owner) -> dict[str, list[int]]:
     return {name: result(owner, name, Alignment).rows.array.tolist() for name in owner.parties}
 
 
-@pytest.mark.parametrize(("method", "stride"), [("ecdh", 1), ("oblivious_transfer", 5)])
+@pytest.mark.parametrize(("method", "stride"), [("ecdh", 1), ("kkrt", 5)])
 def test_psi_survives_kill_at_any_event(method: Any, stride: int, tmp_path: Path) -> None:
     align = PSI(method=method)
     uninterrupted = deployed(align, tmp_path / "whole")

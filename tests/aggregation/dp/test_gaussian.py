@@ -32,12 +32,12 @@ SECURE = {Keys, Shares, Masked, Witnessed, Opened}
 BOUND, PARTIES, FEATURES = 2.0, 5, 800
 PIPELINES: Mapping[str, tuple[Any, Any, set[Any]]] = {
     "gaussian": (lambda z: hs.clip(BOUND) | hs.mean("uniform") | hs.gaussian(z), 1 / PARTIES, {Contribution}),
-    "correlated_gaussian": (
+    "dp_ftrl": (
         lambda z: hs.clip(BOUND) | hs.mean("uniform") | hs.dp_ftrl(z, Banded(3)),
         1 / PARTIES,
         {Contribution},
     ),
-    "correlated_gaussian behind a secure sum": (
+    "dp_ftrl behind a secure sum": (
         lambda z: hs.clip(BOUND) | hs.secure_sum() | hs.dp_ftrl(z, Tree(2)),
         1 / PARTIES,
         {SessionKey, Masked},
@@ -80,7 +80,7 @@ def test_noise_has_claimed_std_and_no_scalars_are_released(name: str) -> None:
     assert "train_loss" not in run.metrics
 
 
-@pytest.mark.slow(except_for=["correlated_gaussian behind a secure sum", "skellam"])
+@pytest.mark.slow(except_for=["dp_ftrl behind a secure sum", "skellam"])
 @every_pipeline
 def test_passes_protocol_conformance_tests(name: str) -> None:
     pipeline, _, sent = PIPELINES[name]

@@ -30,7 +30,7 @@ RULES: Mapping[str, Callable[[int], Any]] = {
     "caf": hs.caf,
     "dnc": hs.dnc,
     "norm_bound": lambda f: hs.norm_bound(),
-    "leave_out": lambda f: hs.norm_bound(1.5, exclude=True),
+    "exclude": lambda f: hs.norm_bound(1.5, exclude=True),
     "fltrust": lambda f: hs.fltrust("client-0"),
     "centered_clip": lambda f: hs.centered_clip(4.0),
     "flame": lambda f: hs.flame(0.0),

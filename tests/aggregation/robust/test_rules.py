@@ -126,7 +126,7 @@ REFERENCE: Mapping[str, Callable[[Array, int], Array]] = {
     "fltrust": fltrust,
     "centered_clip": centered_clip,
     "norm_bound": norm_bound,
-    "leave_out": norm_filter,
+    "exclude": norm_filter,
     "flame": flame,
     "foolsgold": foolsgold,
 }

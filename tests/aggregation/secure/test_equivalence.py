@@ -65,7 +65,7 @@ def build_protocol(name):
         return kind(rounds=1, cohort=3, edges=2, edge_rounds=1)
     names = {field.name for field in fields(kind)}
     required = [field.name for field in fields(kind) if is_required(field)]
-    settings = {"rounds": 1, "cohort": PARTIES, "generated": 8, "scale": SCALE}
+    settings = {"rounds": 1, "cohort": PARTIES, "synthetic_examples": 8, "scale": SCALE}
     return kind(**dict.fromkeys(required, 0.1) | {key: settings[key] for key in names & settings.keys()})
 
 
@@ -192,7 +192,7 @@ def test_model_and_metrics_match_plain_mean(monkeypatch, name, learner, secure, 
     protocol, data = build_protocol(name), make_data(1.0 if learner == "linear" else None)
     before = hs.clip(2.0) if compression == "none" else hs.clip(2.0) | COMPRESSIONS[compression]()
     most_examples = MOST_EXAMPLES if weights == "examples" else None
-    last = registry.find("stages", secure)(bits=bits, weights=weights, most_examples=most_examples)
+    last = registry.find("stages", secure)(bits=bits, weights=weights, max_weight=most_examples)
     plain, run = (simulate(protocol, LEARNERS[learner](), before | end, data) for end in (hs.mean(weights), last))
 
     # The plain mean has rounding errors of its own, in the model's dtype.
@@ -229,7 +229,7 @@ def test_loss_of_any_magnitude_is_exact(secure, scale):
     ("bound", "settings", "remedy"),
     [
         (1e9, {}, "lower clip_norm"),
-        (10.0, {"weights": "examples", "most_examples": 1e9}, "lower max_weight"),
+        (10.0, {"weights": "examples", "max_weight": 1e9}, "lower max_weight"),
         (1000.0, {"bits": 16}, "set bits = 32"),
         (10.0, {}, None),
     ],
@@ -248,7 +248,7 @@ def test_no_note_about_exact_mean_under_dp():
 
 @pytest.mark.parametrize("secure", SUMS)
 @pytest.mark.parametrize(
-    ("settings", "phrase"), [({}, "equal weight"), ({"weights": "examples", "most_examples": 30}, "capped at 30")]
+    ("settings", "phrase"), [({}, "equal weight"), ({"weights": "examples", "max_weight": 30}, "capped at 30")]
 )
 def test_explain_and_summary_state_weights(secure, settings, phrase):
     aggregation = hs.clip(1.0) | getattr(hs, secure)(**settings)
@@ -260,7 +260,7 @@ def test_explain_and_summary_state_weights(secure, settings, phrase):
 @pytest.mark.parametrize("secure", SUMS)
 def test_exact_sums_ignore_example_weights(secure):
     data, protocol = make_data(), hs.FederatedGBDT(rounds=1, reveal_histograms=True)
-    ends = hs.mean(), hs.clip(1.0) | getattr(hs, secure)(weights="examples", most_examples=1e6)
+    ends = hs.mean(), hs.clip(1.0) | getattr(hs, secure)(weights="examples", max_weight=1e6)
     plain, run = (simulate(protocol, hs.learners.BoostedTrees(max_depth=1), end, data) for end in ends)
     assert run.metrics["test_loss"] == pytest.approx(plain.metrics["test_loss"]) and "weights" not in run.summary()
 

@@ -66,13 +66,15 @@ def test_masks_of_a_dropout_are_removed(monkeypatch):
     secure = train(plan, data)
     (failure,) = secure.failures
     faults = FaultPlan(crashes=(hs.simulation.Crash(failure.party, at=0.0),))
-    assert secure.params.equals(train(make_plan(hs.mean(), quorum=0.6, shown=True), data, faults=faults).params)
+    assert secure.params.equals(
+        train(make_plan(hs.mean(), quorum=0.6, reveal_histograms=True), data, faults=faults).params
+    )
 
 
 def test_sums_of_groups_are_added(monkeypatch):
     monkeypatch.setattr(secagg, "MAX_GROUP_SIZE", 3)
     data = make_data(6)
-    assert train(make_plan(), data).params.equals(train(make_plan(hs.mean(), shown=True), data).params)
+    assert train(make_plan(), data).params.equals(train(make_plan(hs.mean(), reveal_histograms=True), data).params)
 
 
 @pytest.mark.parametrize("value", [2.0**52, -(2.0**52), np.nan])

@@ -204,8 +204,8 @@ def test_clients_reject_sum_below_minimum_size() -> None:
     [
         ({"rule": hs.geometric_median()}, "rule must tolerate"),
         ({"rule": hs.trimmed_mean(2)}, "trimmed_mean needs 5 groups to tolerate 2 Byzantine ones, not 4"),
-        ({"least": 2}, "min_group_size must be at least 3"),
-        ({"corrupt": 1.0}, "secure_groups: max_colluding_fraction must be at least 0"),
+        ({"min_group_size": 2}, "min_group_size must be at least 3"),
+        ({"max_colluding_fraction": 1.0}, "secure_groups: max_colluding_fraction must be at least 0"),
         ({"bits": 8}, "bits must be"),
     ],
 )

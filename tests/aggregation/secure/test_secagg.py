@@ -338,12 +338,15 @@ def test_corrupt_client_aborts_round_with_reason(change: Any, error_text: str) -
 @pytest.mark.parametrize(
     ("settings", "error_text"),
     [
-        ({"corrupt": 0.5, "dropped": 0.3}, r"max_colluding_fraction \+ 2 \* dropout_rate must be below 1"),
-        ({"corrupt": -0.1}, "max_colluding_fraction must be at least 0"),
+        (
+            {"max_colluding_fraction": 0.5, "dropout_rate": 0.3},
+            r"max_colluding_fraction \+ 2 \* dropout_rate must be below 1",
+        ),
+        ({"max_colluding_fraction": -0.1}, "max_colluding_fraction must be at least 0"),
         ({"bits": 20}, "bits must be 16, 24 or 32"),
         ({"weights": "examples", "bits": 24}, "needs max_weight"),
-        ({"most_examples": 10}, "needs max_weight"),
-        ({"weights": "examples", "most_examples": 0}, "must be a positive number"),
+        ({"max_weight": 10}, "needs max_weight"),
+        ({"weights": "examples", "max_weight": 0}, "must be a positive number"),
     ],
 )
 def test_unsafe_settings_are_rejected(settings: Any, error_text: str) -> None:

@@ -42,7 +42,7 @@ submitters = ["operator/ada"]
 data = ["digits"]
 protocols = ["fedavg"]
 learners = ["softmax"]
-servers = ["hub", "hospital-a"]
+aggregators = ["hub", "hospital-a"]
 min_parties = 2
 """
 

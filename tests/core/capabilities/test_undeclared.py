@@ -220,7 +220,7 @@ def test_undeclared_request_to_an_undeclared_learner_runs_with_a_warning():
 
 
 def test_undeclared_starting_point_takes_effect_under_dp_sgd():
-    learner = hs.learners.Linear(dp_sgd=hs.learners.DPSGDConfig(noise_multiplier=1e-9, bound=100.0))
+    learner = hs.learners.Linear(dp_sgd=hs.learners.DPSGDConfig(noise_multiplier=1e-9, max_grad_norm=100.0))
     shrunken = hs.simulate(hs.Plan(make_shrinking_protocol(), learner), DATA).raise_if_failed()
     plain = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=2), learner), DATA)
     assert not np.allclose(shrunken.params.flat, plain.params.flat)

@@ -18,7 +18,7 @@ def load_labels(frequent, rare, **options):
 def test_misspelt_label_warns(frequent, rare):
     with pytest.warns(UserWarning, match=f"'{rare}'.*misspelling of '{frequent}'"):
         load_labels(frequent, rare)
-    assert rare in load_labels(frequent, rare, task="classes").classes
+    assert rare in load_labels(frequent, rare, task="classification").classes
 
 
 @pytest.mark.parametrize(

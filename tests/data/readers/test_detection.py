@@ -82,7 +82,7 @@ def encode_new(folder, text, recipe):
 @pytest.mark.slow(except_for=["Swiss", "code fence", "comments"])
 @pytest.mark.parametrize("form", SPELLINGS)
 def test_spelling_loads_like_the_clean_file(tmp_path, form):
-    clean, data = load(tmp_path, spell()), load(tmp_path, spell(**SPELLINGS[form]), missing="refuse")
+    clean, data = load(tmp_path, spell()), load(tmp_path, spell(**SPELLINGS[form]), missing="error")
     np.testing.assert_array_equal(data.x, clean.x)
     assert (data.y.tolist(), data.features, data.codes) == (clean.y.tolist(), clean.features, clean.codes)
     np.testing.assert_array_equal(encode_new(tmp_path, spell(), data.recipe), clean.x)

@@ -34,15 +34,15 @@ PLUGIN_PLANS = {
     "learners": re.sub(r"(?s)\"softmax\".*", '"spy"\n', FEDAVG),
     "samplings": FEDAVG.replace("cohort = 2", 'cohort = 2\nsampling = "spy"'),
     "stages": FEDAVG + '[[aggregation]]\nname = "spy"\n[[aggregation]]\nname = "mean"\n',
-    "correlations": FEDAVG.replace("cohort = 2", 'cohort = 2\nsampling = "turns"')
-    + '[[aggregation]]\nname = "clip"\nbound = 1.0\n[[aggregation]]\nname = "mean"\nweights = "uniform"\n'
-    + '[[aggregation]]\nname = "correlated_gaussian"\nnoise_multiplier = 1.0\ncorrelation = "spy"\n',
+    "correlations": FEDAVG.replace("cohort = 2", 'cohort = 2\nsampling = "round_robin"')
+    + '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[[aggregation]]\nname = "mean"\nweights = "uniform"\n'
+    + '[[aggregation]]\nname = "dp_ftrl"\nnoise_multiplier = 1.0\ncorrelation = "spy"\n',
     "partitioners": FEDAVG + '[data]\nsource = "sklearn:iris"\npartition = { name = "spy" }\n',
     "metrics": FEDAVG.replace('"softmax"', '"softmax"\nmetrics = ["spy"]'),
     "topologies": FEDAVG.replace('"fedavg"', '"d_psgd"').replace("cohort = 2", 'topology = "spy"'),
 }
 """Plans that reference a third-party plugin, by entry point group."""
-OPEN = replace(ANYTHING, code=("*",))
+OPEN = replace(ANYTHING, allowed_imports=("*",))
 
 
 @pytest.fixture(autouse=True)
@@ -95,15 +95,15 @@ def test_listed_learner_runs_until_removed_from_allowlist(tmp_path: Path) -> Non
 
 def test_hub_config_parses_code_allowlist(tmp_path: Path) -> None:
     file = tmp_path / "hub.toml"
-    assert parse(HubSettings, "", file).policy.code == ()
-    policy = parse(HubSettings, '[policy]\ncode = ["hospital.models:Net"]\n', file).policy
+    assert parse(HubSettings, "", file).policy.allowed_imports == ()
+    policy = parse(HubSettings, '[policy]\nallowed_imports = ["hospital.models:Net"]\n', file).policy
     policy.require_listed(["hospital.models:Net"])
     with pytest.raises(
         ConfigError, match=r"^hub.toml line 2: \[policy\] allowed_imports does not allow 'os:abort' at the hub"
     ):
         policy.require_listed(["hospital.models:Net", "os:abort"])
     with pytest.raises(ConfigError, match=r"write package\.module:Name"):
-        parse(HubSettings, '[policy]\ncode = ["os"]\n', file)
+        parse(HubSettings, '[policy]\nallowed_imports = ["os"]\n', file)
 
 
 def test_only_registry_imports_dynamically() -> None:
@@ -121,7 +121,7 @@ def test_node_on_windows_refuses_a_model_without_importing_it(tmp_path, monkeypa
     monkeypatch.setattr(submitted_code, "WINDOWS", True)
 
     async def scenario():
-        async with federation(tmp_path, TWO, policy=replace(ANYTHING, code=allowed)) as fed:
+        async with federation(tmp_path, TWO, policy=replace(ANYTHING, allowed_imports=allowed)) as fed:
             view = await fed.end(await fed.submit(TORCH, server="node-0"))
             assert "the plan imports 'a_spy:net', but this node runs on Windows" in view.cause
             assert "a_spy" not in sys.modules

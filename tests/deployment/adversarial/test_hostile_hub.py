@@ -194,7 +194,7 @@ def with_node_1(hub: MaliciousHub, pem: str) -> Offer:
 
 def with_both_servers(hub: MaliciousHub) -> Offer:
     """Return an offer in which the hub hosts both servers of two-server aggregation."""
-    stages = '[[aggregation]]\nname = "clip"\nbound = 1.0\n[[aggregation]]\nname = "two_server_sum"\n'
+    stages = '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[[aggregation]]\nname = "two_server_sum"\n'
     plan, honest, second = describe(PLAN.replace("cohort = 2", "cohort = 3") + stages), offer(hub), "second_server"
     assert isinstance(plan, Described)
     roles, hosts = {**honest.roles, second: (second,)}, {**honest.hosts, second: "hub"}
@@ -514,7 +514,7 @@ def test_pending_offers_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 def test_envelope_from_node_with_another_plan_is_rejected(tmp_path: Path) -> None:
     """Otherwise the hub could offer the server's node the clients' plan without its noise."""
-    stages = '[[aggregation]]\nname = "clip"\nbound = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
+    stages = '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
     plan = describe(PLAN.replace("cohort = 2", "cohort = 3") + stages)
 
     async def scenario() -> None:

@@ -1,4 +1,4 @@
-"""The per-submitter run quota (``runs_each``) cannot be bypassed and does not affect other submitters."""
+"""The per-submitter run quota (``max_runs_per_submitter``) cannot be bypassed and does not affect other submitters."""
 
 from __future__ import annotations
 

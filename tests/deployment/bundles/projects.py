@@ -68,7 +68,7 @@ async def review(fed, run):
     await fed.until(lambda: all(node.runs.state(run) == "pending" for node in fed.nodes.values()), "the run is pending")
     node = fed.nodes[fed.names[0]]
     return build_review(
-        find_pending_bundle(node.settings.bundles, node.runs, run, lambda *_: node.settings.policy.code)
+        find_pending_bundle(node.settings.bundles, node.runs, run, lambda *_: node.settings.policy.allowed_imports)
     )
 
 

@@ -51,7 +51,7 @@ code = "."
 defaults = "0.5"
 protocol = { name = "fedavg", rounds = 2, cohort = 3 }
 learner = { name = "script", program = "train.py", args = ["--lr", "0.001"] }
-aggregation = [{ name = "clip", bound = 100.0 }, { name = "secure_sum" }]
+aggregation = [{ name = "clip", clip_norm = 100.0 }, { name = "secure_sum" }]
 data = { source = "site:", sites.sample = { path = "../sample.txt" } }
 deployment = { join_timeout = 600 }
 """

@@ -217,7 +217,7 @@ def test_model_class_in_a_bundle_equals_its_simulation_and_predicts(tmp_path):
     with pytest.raises(ConfigError, match="not an instance of Net"):
         hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=fetched), code=project)
     with pytest.raises(ConfigError, match="uses batch statistics"):
-        private = plan.replace("drop_last = true", "private = { noise_multiplier = 1.0, bound = 1.0 }")
+        private = plan.replace("drop_last = true", "dp_sgd = { noise_multiplier = 1.0, max_grad_norm = 1.0 }")
         hs.simulate(write(project, {"plan.toml": private}) / "plan.toml", TWO)
 
 

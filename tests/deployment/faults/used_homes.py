@@ -58,7 +58,7 @@ protocols = ["*"]
 learners = ["*"]
 submitters = ["*"]
 data = ["*"]
-servers = ["*"]
+aggregators = ["*"]
 min_parties = 1
 """
 
@@ -69,7 +69,7 @@ learner = { name = "softmax", batch_size = 32 }
 """
 PRIVATE_TRAINING = f"""{TRAINING}
 aggregation = [
-    {{ name = "clip", bound = 1.0 }},
+    {{ name = "clip", clip_norm = 1.0 }},
     {{ name = "mean", weights = "uniform" }},
     {{ name = "gaussian", noise_multiplier = 4.0 }},
 ]

@@ -14,7 +14,7 @@ name = "softmax"
 batch_size = 8
 [[aggregation]]
 name = "clip"
-bound = 1.0
+clip_norm = 1.0
 [[aggregation]]
 name = "mean"
 weights = "uniform"

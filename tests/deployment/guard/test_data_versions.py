@@ -273,8 +273,8 @@ def test_vertical_training_never_continues_on_other_rows(tmp_path):
 
 
 TREES = """
-protocol = { name = "boosting", rounds = 12, shown = true }
-learner = { name = "boosted_trees", depth = 2, bins = 8 }
+protocol = { name = "boosting", rounds = 12, reveal_histograms = true }
+learner = { name = "boosted_trees", max_depth = 2, max_bins = 8 }
 """
 REGRESSION = """
 [protocol]

@@ -27,7 +27,7 @@ from tests.deployment.guard.limited_queries import NODE, NOISY, QUERY, ask, remo
 
 pytestmark = pytest.mark.essential
 
-SECURE = QUERY + '[[aggregation]]\nname = "clip"\nbound = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
+SECURE = QUERY + '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
 
 
 @pytest.mark.slow

@@ -256,7 +256,7 @@ def test_run_without_budget_shows_in_ledger_and_lineage(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_uploaded_model_file_carries_its_lineage_to_hub_and_nodes(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with federation(tmp_path, start=NAMES, policy=replace(ANYTHING, code=("sha256:*",))) as fed:
+        async with federation(tmp_path, start=NAMES, policy=replace(ANYTHING, allowed_imports=("sha256:*",))) as fed:
             pilot = await fed.submit(PLAN.partition("[[aggregation]]")[0], parties=NAMES)
             assert (await fed.end(pilot)).status == "completed"
             (tmp_path / "fetched").mkdir()
@@ -383,13 +383,13 @@ def test_exhausted_budget_withholds_answer(tmp_path: Path) -> None:
 
 ROW_NOISE_PLANS = {
     "analysis": 'query = { name = "statistics", columns = ["sepal length (cm)"], low = [4.0], high = [8.0] }\n{noise}',
-    "boosting": 'rounds = 2\n{noise}\nranges = [[0.0, 8.0]]\n[learner]\nname = "boosted_trees"\ndepth = 2\nbins = 8',
+    "boosting": 'rounds = 2\n{noise}\nranges = [[0.0, 8.0]]\n[learner]\nname = "boosted_trees"\nmax_depth = 2\nmax_bins = 8',
 }
 
 
 @pytest.mark.parametrize("protocol", ROW_NOISE_PLANS)
 def test_row_noise_is_charged_to_the_budget(tmp_path: Path, protocol: str) -> None:
-    settings = ROW_NOISE_PLANS[protocol].replace("{noise}", "row_noise = { epsilon = 1.5 }")
+    settings = ROW_NOISE_PLANS[protocol].replace("{noise}", "record_level_dp = { epsilon = 1.5 }")
     plan = f'[protocol]\nname = "{protocol}"\n{settings}\n'
 
     async def scenario() -> None:

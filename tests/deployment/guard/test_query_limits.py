@@ -75,8 +75,8 @@ def test_differencing_goes_to_the_owner(parties: tuple[str, ...], earlier: list[
     [
         ({}, False),
         ({"min_rows": 4}, True),
-        ({"row_noise": RecordLevelDP(10.0)}, False),
-        ({"row_noise": RecordLevelDP(1e9)}, True),  # the noise is too small to hide a count
+        ({"record_level_dp": RecordLevelDP(10.0)}, False),
+        ({"record_level_dp": RecordLevelDP(1e9)}, True),  # the noise is too small to hide a count
     ],
 )
 def test_plan_cannot_lower_minimum_row_count(settings: Any, refused: bool) -> None:
@@ -152,7 +152,7 @@ query = { name = "histogram", column = "target", edges = [0.5, 1.5] }
 deadline = 20.0
 [[aggregation]]
 name = "clip"
-bound = 1.0
+clip_norm = 1.0
 [[aggregation]]
 name = "secure_sum"
 """

@@ -21,7 +21,7 @@ rounds = 1
 cohort = 1
 [learner]
 name = "softmax"
-private = { noise_multiplier = 1.0 }
+dp_sgd = { noise_multiplier = 1.0 }
 """
 
 

@@ -22,9 +22,9 @@ from tests.deployment.federation import ANYTHING, DATA, drive, federation
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 FEDAVG = 'protocol = { name = "fedavg", rounds = 1, cohort = 1 }\n'
-DP_SGD = 'learner = { name = "softmax", private = { noise_multiplier = 1.0 } }\n'
+DP_SGD = 'learner = { name = "softmax", dp_sgd = { noise_multiplier = 1.0 } }\n'
 NOISE = """aggregation = [
-    { name = "clip", bound = 1.0 }, { name = "mean", weights = "uniform" }, { name = "gaussian", noise_multiplier = 1.0 },
+    { name = "clip", clip_norm = 1.0 }, { name = "mean", weights = "uniform" }, { name = "gaussian", noise_multiplier = 1.0 },
 ]
 """
 QUERY = 'protocol = { name = "analysis", query = { name = "histogram", column = "dose", edges = [0.5] }%s }\n'
@@ -76,7 +76,7 @@ async def observed_node(folder, monkeypatch, policy=ANYTHING):
     [
         (FEDAVG + DP_SGD + CODEBOOK, [SAME_SIZE]),
         (FEDAVG + DP_SGD, [SAME_SIZE]),
-        (QUERY % ", row_noise = { epsilon = 1.0 }" + CODEBOOK, [ROWS + INVALID_ROWS, ROWS[1:]]),
+        (QUERY % ", record_level_dp = { epsilon = 1.0 }" + CODEBOOK, [ROWS + INVALID_ROWS, ROWS[1:]]),
         (FEDAVG + 'learner = { name = "softmax" }\n' + NOISE + CODEBOOK, [ROWS + INVALID_ROWS, ["3e38,oslo,ill"]]),
     ],
     ids=["dp-sgd", "dp-sgd, inferred names", "query", "client-level"],

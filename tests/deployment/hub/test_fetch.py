@@ -40,7 +40,7 @@ cohort = 2
 name = "softmax"
 [[aggregation]]
 name = "clip"
-bound = 1.0
+clip_norm = 1.0
 [[aggregation]]
 name = "mean"
 weights = "uniform"

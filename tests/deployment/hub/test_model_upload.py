@@ -69,7 +69,7 @@ def is_spool_empty(fed: Federation) -> bool:
 def test_uploaded_model_survives_hub_restart(tmp_path: Path) -> None:
     file, other = write_model(tmp_path), write_model(tmp_path, "other", weight=np.zeros((3, 5), np.float32))
     unknown = write_model(tmp_path, "unknown", bias=np.zeros(3, np.float32))
-    policy = dataclasses.replace(ANYTHING, code=(content_of(file), content_of(other)))
+    policy = dataclasses.replace(ANYTHING, allowed_imports=(content_of(file), content_of(other)))
     simulated = hansa.simulate(plans.parse(FEDAVG, {})[0], TWO, inputs={"model": file}).raise_if_failed()
 
     async def scenario() -> None:
@@ -106,7 +106,7 @@ def test_uploaded_model_survives_hub_restart(tmp_path: Path) -> None:
 def test_server_on_a_node_starts_from_the_uploaded_model_and_verifies_it(tmp_path: Path) -> None:
     file = write_model(tmp_path)
     other = write_model(tmp_path, "other", bias=np.zeros(3, np.float32))
-    policy = dataclasses.replace(ANYTHING, code=(content_of(file),))
+    policy = dataclasses.replace(ANYTHING, allowed_imports=(content_of(file),))
     simulated = hansa.simulate(plans.parse(FEDAVG, {})[0], TWO, inputs={"model": file}).raise_if_failed()
 
     async def scenario() -> None:

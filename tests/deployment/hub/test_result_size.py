@@ -37,7 +37,7 @@ def test_result_fits_or_run_is_refused_before_training(tmp_path):
     hub = HubSettings(limits=HubLimits(max_message_size=1_000_000), policy=HubPolicy(allowed_imports=("*",)))
 
     async def scenario():
-        async with federation(tmp_path, TWO, hub=hub, policy=replace(ANYTHING, code=("*",))) as fed:
+        async with federation(tmp_path, TWO, hub=hub, policy=replace(ANYTHING, allowed_imports=("*",))) as fed:
             model = await fed.run(make_plan("make_frozen"))
             assert model.layout.names == ("0.weight", "0.bias", "2.weight", "2.bias") and model.layout.frozen
             for name, remedy in (("make_large", "train fewer parameters"), ("make_half_as_large", "keep_best")):

@@ -29,7 +29,7 @@ SECRET_COHORT_PLAN = (
     + """
 [[aggregation]]
 name = "clip"
-bound = 1.0
+clip_norm = 1.0
 [[aggregation]]
 name = "mean"
 weights = "uniform"

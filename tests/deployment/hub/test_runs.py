@@ -27,11 +27,11 @@ from hansa.errors import ConfigError, NotAuthorized
 from tests.deployment.federation import ANYTHING, PLAN, TWO, Federation, drive, federation, iris, refusal
 from tests.deployment.hub.runs import FEDAVG, LONG, get_answers, get_record, wait_for_round
 
-FEDBUFF = PLAN.format(name="fedbuff").replace("cohort = 4", "concurrency = 3\nbuffer = 1")
+FEDBUFF = PLAN.format(name="fedbuff").replace("cohort = 4", "concurrency = 3\nbuffer_size = 1")
 SECURE_BOOSTING = """
 protocol = { name = "boosting", rounds = 1 }
 learner = { name = "boosted_trees" }
-aggregation = [{ name = "clip", bound = 1.0 }, { name = "secure_sum" }]
+aggregation = [{ name = "clip", clip_norm = 1.0 }, { name = "secure_sum" }]
 """
 
 

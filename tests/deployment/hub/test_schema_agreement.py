@@ -118,7 +118,7 @@ def test_resuming_and_warm_starts_keep_the_schema(tmp_path: Path) -> None:
             await fetch_run(fed, run, tmp_path / "from run")
 
             for node in fed.nodes.values():
-                node.settings = replace(node.settings, policy=replace(ANYTHING, code=(content_of(file),)))
+                node.settings = replace(node.settings, policy=replace(ANYTHING, allowed_imports=(content_of(file),)))
             third = f'{SHORT}[inputs]\nmodel = "{content_of(file)}"\n'
             submitted = await fed.caller.submit(
                 api.Submit(third, data=DATA, parties=("east", "south")), {"model": file}

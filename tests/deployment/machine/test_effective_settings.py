@@ -24,7 +24,7 @@ columns = { age = "alter" }
 tables = { labs = "csv:labs.csv" }
 [policy]
 profile = "trusted"
-least_rows = 7
+min_rows = 7
 max_epsilon = { "*" = 8.0 }
 require_stages = ["secure_sum", { stage = "clip", max = { clip_norm = 1.0 } }]
 [[policy.rules]]
@@ -52,7 +52,7 @@ def test_output_means_the_same_as_the_file(tmp_path, name, text):
 def test_command_marks_what_the_file_and_the_environment_set(tmp_path, monkeypatch):
     monkeypatch.setenv("HANSA_HOME", str(tmp_path))
     monkeypatch.setenv("HANSA_LOG_FORMAT", "json")
-    (tmp_path / "node.toml").write_text('log_format = "text"\npolicy = { least_rows = 5 }')
+    (tmp_path / "node.toml").write_text('log_format = "text"\npolicy = { min_rows = 5 }')
     app = typer.Typer()
     app.command()(doctor)
 
@@ -76,7 +76,10 @@ def test_command_marks_what_the_file_and_the_environment_set(tmp_path, monkeypat
         ("node", 'data.a = { source = "site:scans?pin=hunter2", options = { login = "hunter2" } }'),
         ("node", 'programs.a = { command = ["train", "-p", "hunter2"], environment = { PIN = "hunter2" } }'),
         ("node", 'bundles.launcher = { command = ["env", "PIN=hunter2", "{entry}"] }'),
-        ("hub", 'store = { url = "postgresql://localhost/db?password=hunter2", objects = "s3://a:hunter2@bucket" }'),
+        (
+            "hub",
+            'store = { url = "postgresql://localhost/db?password=hunter2", object_store_url = "s3://a:hunter2@bucket" }',
+        ),
     ],
 )
 def test_secrets_are_masked(tmp_path, name, text):

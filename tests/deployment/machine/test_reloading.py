@@ -79,8 +79,8 @@ def test_hub_keeps_the_addresses_of_its_command_line(tmp_path, logged):
     file = tmp_path / "hub.toml"
     file.write_text("[policy]\n")
     settings = replace(load_hub(file), listen=Address("127.0.0.1", 0))
-    reload = save(SettingsReloader(file, settings, Log("hub")), file, '[policy]\ncode = ["a:b"]\n')
-    assert (reload.settings.listen, reload.settings.policy.code) == (settings.listen, ("a:b",))
+    reload = save(SettingsReloader(file, settings, Log("hub")), file, '[policy]\nallowed_imports = ["a:b"]\n')
+    assert (reload.settings.listen, reload.settings.policy.allowed_imports) == (settings.listen, ("a:b",))
     assert not any("restart" in record.getMessage() for record in logged)
 
 

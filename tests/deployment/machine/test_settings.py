@@ -135,7 +135,7 @@ def test_full_node_config() -> None:
     party = 2
     [policy]
     approval = "automatic"
-    require = ["clip", { stage = "clip", most = { bound = 1 } }]
+    require = ["clip", { stage = "clip", max = { clip_norm = 1 } }]
     [limits]
     memory = "8GB"
     gpus = [0, 2]
@@ -144,7 +144,7 @@ def test_full_node_config() -> None:
     node = parse(NodeSettings, text, PATH)
     assert node.listen == Address("0.0.0.0", 7402) and node.health == Address("127.0.0.1", 0)
     assert node.limits == NodeLimits(memory=8 * 10**9, gpus=(0, 2), max_run_time=43200.0)
-    assert node.policy.require == (Required("clip"), Required("clip", max={"bound": 1.0}))
+    assert node.policy.require_stages == (Required("clip"), Required("clip", max={"clip_norm": 1.0}))
     assert (
         node.data["hearts"].party == 2
         and str(node.data["hearts"].partition) == "Dirichlet(alpha=0.3, min_partition_size=1)"
@@ -152,21 +152,23 @@ def test_full_node_config() -> None:
 
 
 def test_bare_numbers_are_bytes_and_seconds() -> None:
-    limits = parse(HubSettings, "[limits]\nmessage = 5000\njoin = 2.5\nrun = 100\n", PATH).limits
-    assert (limits.message, limits.join, limits.run) == (5000, 2.5, 100.0)
+    limits = parse(
+        HubSettings, "[limits]\nmax_message_size = 5000\njoin_timeout = 2.5\nmax_run_time = 100\n", PATH
+    ).limits
+    assert (limits.max_message_size, limits.join_timeout, limits.max_run_time) == (5000, 2.5, 100.0)
 
 
 def test_reports_all_errors_with_line_numbers() -> None:
     errors = parse_errors(
         NodeSettings,
-        'helth = ""\nlisten = ":7400"\nhealth = 5\n\n[limits]\nmemory = "8 gigs"\nthread = 2\nthreads = 1.5\n\n'
-        '[policy]\nprotocols = ["fedvag"]\nrequire = ["clp"]\napproval = "auto"\nsubmitters = "ada"\n\n'
+        'helth = ""\nlisten = ":7400"\nmetrics_listen = 5\n\n[limits]\nmemory = "8 gigs"\nthread = 2\nthreads = 1.5\n\n'
+        '[policy]\nprotocols = ["fedvag"]\nrequire_stages = ["clp"]\napproval = "auto"\nsubmitters = "ada"\n\n'
         '[data.Hearts]\nsource = "csv:x.csv"\ntest = 2\n\n[data.lungs]\nsorce = "csv:x.csv"\n',
     )
     assert [re.match(r"line (\d+): \[([\w.]+)\]", line).groups() for line in errors] == [  # type: ignore[union-attr]
         ("1", "helth"),
         ("2", "listen"),
-        ("3", "health"),
+        ("3", "metrics_listen"),
         ("6", "limits.memory"),
         ("7", "limits.thread"),
         ("8", "limits.threads"),
@@ -186,7 +188,8 @@ def test_reports_all_errors_with_line_numbers() -> None:
 
 def test_range_errors_have_line_numbers() -> None:
     errors = parse_errors(
-        HubSettings, "[limits]\nruns_at_once = 0\nconnections = 0\nmessage = 1\nspool = 0\nruns_each = 0\n"
+        HubSettings,
+        "[limits]\nmax_concurrent_runs = 0\nconnections = 0\nmax_message_size = 1\nspool = 0\nmax_runs_per_submitter = 0\n",
     )
     assert [line.split(":")[0] for line in errors] == ["line 2", "line 3", "line 4", "line 5", "line 6"]
 
@@ -203,19 +206,27 @@ def test_range_errors_have_line_numbers() -> None:
         (HubSettings, 'listen = ":7400"', "0.0.0.0:7400"),
         (HubSettings, "listen = 7400", "expected a string"),
         (HubSettings, '[listen]\nhost = "127.0.0.1"\nport = 1', "expected a string"),
-        (HubSettings, 'log = "xml"', "invalid value 'xml'; known: json, text"),
+        (HubSettings, 'log_format = "xml"', "invalid value 'xml'; known: json, text"),
         (NodeSettings, '[policy]\napproval = "manul"', "did you mean 'manual'"),
-        (NodeSettings, '[policy]\nrequire = [{ stage = "clip", most = { bnd = 10.0 } }]', "did you mean 'clip_norm'"),
-        (NodeSettings, '[policy]\nrequire = [{ stage = "mean", least = { bound = 1.0 } }]', "has no setting 'bound'"),
-        (HubSettings, '[certificates]\nperson = "3651d"', "must not outlive"),
+        (
+            NodeSettings,
+            '[policy]\nrequire_stages = [{ stage = "clip", max = { bnd = 10.0 } }]',
+            "did you mean 'clip_norm'",
+        ),
+        (
+            NodeSettings,
+            '[policy]\nrequire_stages = [{ stage = "mean", min = { clip_norm = 1.0 } }]',
+            "has no setting 'clip_norm'",
+        ),
+        (HubSettings, '[certificates]\nuser_lifetime = "3651d"', "must not outlive"),
         (HubSettings, '[certificates]\nnode = "0s"', "at least 60"),
         (HubSettings, "[policy]\nprotocols = []", "no setting 'protocols'"),
-        (HubSettings, "[limits]\nkeep = 90", '"90d") must be at least 3600'),
-        (NodeSettings, '[limits]\nkeep = "59min"', "must be at least 3600"),
-        (NodeSettings, "[limits]\nkeep = -1", "must be at least 3600"),
+        (HubSettings, "[limits]\nretention = 90", '"90d") must be at least 3600'),
+        (NodeSettings, '[limits]\nretention = "59min"', "must be at least 3600"),
+        (NodeSettings, "[limits]\nretention = -1", "must be at least 3600"),
         (HubSettings, "limits = 3", "expected a table"),
         (HubSettings, '[store]\nurl = "mysql://ada:geheim@db/hansa"', "url must be empty or start with"),
-        (HubSettings, 'others = ["hub-b:7400"]', "shared [store] url"),
+        (HubSettings, 'extra_addresses = ["hub-b:7400"]', "shared [store] url"),
         (NodeSettings, 'hubs = ["hub-a:7400", "0.0.0.0:7400"]', "hubs must be dialable"),
         (NodeSettings, 'listen = "0.0.0.0:7402"', "set address to"),
         (NodeSettings, 'address = "node.example.org:1"', "set listen too"),
@@ -224,8 +235,8 @@ def test_range_errors_have_line_numbers() -> None:
         (NodeSettings, "[limits]\ngpus = [0, 0]", "gpus must be distinct"),
         (NodeSettings, "[limits]\ngpus = [-1]", "gpus must be distinct"),
         (NodeSettings, "[limits]\nmemory = -1", "memory must be at least 0"),
-        (NodeSettings, '[policy]\nforbid = ["*"]', "no stage is named '*'"),
-        (NodeSettings, "[policy]\nrequire = [{ most = {} }]", "needs the setting 'stage'"),
+        (NodeSettings, '[policy]\nforbid_stages = ["*"]', "no stage is named '*'"),
+        (NodeSettings, "[policy]\nrequire_stages = [{ max = {} }]", "needs the setting 'stage'"),
         (NodeSettings, '[policy]\nsubmitters = ["Ada"]', "not a valid name"),
         (NodeSettings, '[data."../x"]\nsource = "csv:x"', "invalid dataset name"),
         (NodeSettings, '[data."x y"]\nsource = "csv:x"', "invalid dataset name"),
@@ -234,7 +245,7 @@ def test_range_errors_have_line_numbers() -> None:
         (NodeSettings, "[policy]\nmax_queries = 100", "got a number; write { NAME = 100 }"),
         (NodeSettings, '[data.x]\nsource = "hearts"', "scheme:location"),
         (NodeSettings, "[data.x\n", "is not TOML"),
-        (NodeSettings, "log = 'text'\nlog = 'text'", "is not TOML"),
+        (NodeSettings, "log_format = 'text'\nlog_format = 'text'", "is not TOML"),
     ],
 )
 def test_invalid_setting_is_reported(kind: type[Any], text: str, expected: str) -> None:
@@ -301,10 +312,24 @@ values = st.recursive(
 @given(
     st.sampled_from([NodeSettings, HubSettings]),
     st.dictionaries(
-        st.sampled_from(["data", "policy", "limits", "listen", "address", "health", "log", "certificates", "x"]),
+        st.sampled_from(
+            ["data", "policy", "limits", "listen", "address", "metrics_listen", "log_format", "certificates", "x"]
+        ),
         values
         | st.dictionaries(
-            st.sampled_from(["require", "memory", "run", "gpus", "protocols", "hub", "data", "code", "approval"]),
+            st.sampled_from(
+                [
+                    "require_stages",
+                    "memory",
+                    "max_run_time",
+                    "gpus",
+                    "protocols",
+                    "hub",
+                    "data",
+                    "allowed_imports",
+                    "approval",
+                ]
+            ),
             values,
         ),
     ),

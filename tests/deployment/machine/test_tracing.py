@@ -20,7 +20,7 @@ from tests.deployment.federation import PLAN, drive, federation, iris
 NOISY = """
 [[aggregation]]
 name = "clip"
-bound = 1.0
+clip_norm = 1.0
 [[aggregation]]
 name = "mean"
 weights = "uniform"

@@ -8,7 +8,7 @@ from hansa import plan as plans
 from hansa.deployment.guard.run_facts import DataFacts, RoleFacts, RunFacts
 
 FEDAVG = '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 3\nquorum = 1.0\n[learner]\nname = "softmax"\n'
-SECURE = '[[aggregation]]\nname = "clip"\nbound = 10.0\n[[aggregation]]\nname = "secure_sum"\n'
+SECURE = '[[aggregation]]\nname = "clip"\nclip_norm = 10.0\n[[aggregation]]\nname = "secure_sum"\n'
 ANALYSIS = '[protocol]\nname = "analysis"\nquery = { name = "statistics", columns = ["age"] }\n'
 
 

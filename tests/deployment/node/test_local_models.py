@@ -83,7 +83,7 @@ def test_fetched_model_file_has_the_tensors_of_a_simulated_one(tmp_path: Path, s
 
     async def scenario() -> None:
         hub = HubSettings(policy=HubPolicy(allowed_imports=code))
-        async with federation(tmp_path, TWO, policy=replace(ANYTHING, code=code), hub=hub) as fed:
+        async with federation(tmp_path, TWO, policy=replace(ANYTHING, allowed_imports=code), hub=hub) as fed:
             view = await fed.end(await fed.submit(plan, server=server))
             assert view.status == "completed", view.cause
             out.mkdir()

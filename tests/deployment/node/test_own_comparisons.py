@@ -81,7 +81,7 @@ class Owner:
 
 def after_run(tmp_path, bindings, plan, scenario=Owner.fetch, code=(), **submission):
     async def whole():
-        async with start_sites(tmp_path, bindings, policy=replace(ANYTHING, code=code)) as fed:
+        async with start_sites(tmp_path, bindings, policy=replace(ANYTHING, allowed_imports=code)) as fed:
             text = hs.plan.parse(plan, {})[0].for_parties(len(SITES)).to_toml()
             view = await fed.end(await fed.submit(text, **submission))
             assert view.status == "completed", view.cause

@@ -24,7 +24,7 @@ program = "train"
 initial = "{__name__}:make_model"
 [[aggregation]]
 name = "clip"
-bound = 100.0
+clip_norm = 100.0
 [[aggregation]]
 name = "secure_sum"
 """
@@ -53,7 +53,7 @@ def test_program_folders_are_relative_to_node_toml(tmp_path):
 def test_crashed_script_loses_one_round_and_its_output_stays_on_the_node(tmp_path):
     async def scenario():
         hub = HubSettings(policy=HubPolicy(allowed_imports=("*",)))
-        async with federation(tmp_path, hub=hub, policy=replace(ANYTHING, code=("*",)), start=()) as fed:
+        async with federation(tmp_path, hub=hub, policy=replace(ANYTHING, allowed_imports=("*",)), start=()) as fed:
             await fed.stop_hub()
             await fed.start_hub(replace(fed.hub_settings, data={}))
             for index, name in enumerate(fed.names):

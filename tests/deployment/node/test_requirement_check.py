@@ -104,7 +104,7 @@ learner = { name = "torch", model = { name = "lora", base = "hf:/models/base", c
 def test_machine_without_peft_says_so_before_any_approval(tmp_path, monkeypatch):
     pytest.importorskip("torch")
     monkeypatch.setitem(sys.modules, "peft", None)
-    allowing = replace(ANYTHING, code=("hf:/models/base",), approval="manual")
+    allowing = replace(ANYTHING, allowed_imports=("hf:/models/base",), approval="manual")
 
     async def scenario():
         async with federation(tmp_path, TWO, hub=HubSettings(policy=HubPolicy(allowed_imports=allowing.code))) as fed:

@@ -34,7 +34,7 @@ from tests.horizontal.engine.extra_tensors import EXTRAS, make_plan
 
 PRIVACY = '[privacy]\nunit = "example"\nepsilon = {}\ndelta = 1e-5\n'
 NOISY_ANALYSIS = ANALYSIS.replace(" }", ", low = [20.0], high = [90.0] }") + "record_level_dp = { epsilon = 1.0 }\n"
-SECUREBOOST = '[protocol]\nname = "secureboost"\ntrees = { rounds = 1, depth = 1, bins = 4 }\n'
+SECUREBOOST = '[protocol]\nname = "secureboost"\ntrees = { rounds = 1, max_depth = 1, max_bins = 4 }\n'
 GOSSIP = '[protocol]\nname = "d_psgd"\nrounds = 1\n[learner]\nname = "softmax"\n'
 VERTICAL = {"guest": RolePlacement(("node-1",), "labels"), "host": RolePlacement(("node-0",), "columns")}
 

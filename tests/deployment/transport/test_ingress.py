@@ -39,7 +39,8 @@ from tests.deployment.transport.intermediaries import (
 pytestmark = pytest.mark.skipif(NGINX is None or sys.platform != "linux", reason="needs nginx, and 127.0.0.0/8")
 
 SECURE_PLAN = (
-    PLAN.format(name="fedavg") + '[[aggregation]]\nname = "clip"\nbound = 10.0\n[[aggregation]]\nname = "secure_sum"\n'
+    PLAN.format(name="fedavg")
+    + '[[aggregation]]\nname = "clip"\nclip_norm = 10.0\n[[aggregation]]\nname = "secure_sum"\n'
 )
 
 
@@ -237,7 +238,7 @@ submitters = ["ada"]
 data = ["iris"]
 protocols = ["fedavg"]
 learners = ["softmax"]
-servers = ["hub"]
+aggregators = ["hub"]
 """
 
 

@@ -81,7 +81,7 @@ def test_invalid_url_is_rejected(url: str) -> None:
     ("text", "expected"),
     [
         ('address = "wss://h"', r"line 1: address has a WebSocket URL.*\[tunnel\] listen"),
-        ('others = ["wss://h"]', "extra_addresses has a WebSocket URL"),
+        ('extra_addresses = ["wss://h"]', "extra_addresses has a WebSocket URL"),
         ('[tunnel]\ntrusted_proxies = ["ingress"]', "line 2: .*trusted_proxies takes IP addresses"),
         ("[tunnel]\nkeepalive = 0", "keepalive must be at least"),
     ],

@@ -133,14 +133,17 @@ def _build_stage_scenario(name):
 
     if name == "secure_groups":
         parties = 15
-        pipeline = [hs.clip(2.0), build("stages", name, rule=build("stages", "trimmed_mean"), groups=3, least=3)]
-    elif name == "fl_trust":
+        pipeline = [
+            hs.clip(2.0),
+            build("stages", name, rule=build("stages", "trimmed_mean"), groups=3, min_group_size=3),
+        ]
+    elif name == "fltrust":
         pipeline = [build("stages", name, trusted="north")]
     else:
         pipeline = stages(build_pipeline(name))
 
     index = [type(stage) for stage in pipeline].index(registry.find("stages", name))
-    changes = {"sampling": build("samplings", "turns")} if name == "correlated_gaussian" else {}
+    changes = {"sampling": build("samplings", "round_robin")} if name == "dp_ftrl" else {}
     return Scenario(
         build_protocol("fedavg", parties, rounds=1 if name.endswith("_sum") else 3, **changes),
         make_data(parties),

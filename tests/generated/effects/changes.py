@@ -127,7 +127,7 @@ TWO_SITES = Devices(
     named={"north": Device(site="a"), "south": Device(site="b"), "west": Device(site="a"), "east": Device(site="b")},
     apart=1.0,
 )
-GOSSIP = "dpsgd|gradient_tracking|exact_diffusion|d2|push_sum|gosgd|choco"
+GOSSIP = "d_psgd|gradient_tracking|exact_diffusion|d2|push_sum|gosgd|choco"
 PERSONAL_LAYERS = "fedper|fedrep|fedbn|lg_fedavg"
 NOISY_QUERY = _set_together(
     "protocol",
@@ -140,7 +140,7 @@ ATTACKED = {"options.attacks": (build("attacks", "sign_flip", parties=("south",)
 
 ROUNDS_AND_EVALUATION = {
     "protocols:*:cohort": Change(3),
-    "protocols:*:sampling": Change(build("samplings", "turns"), given=SAMPLED),
+    "protocols:*:sampling": Change(build("samplings", "round_robin"), given=SAMPLED),
     "protocols:*:over_selection": Change(2.0, "course", SAMPLED),
     "protocols:*:deadline": Change(10.0, "course", _slow_down(**{".deadline": 900.0})),
     "protocols:*:quorum": Change(1.0, "course", _crash(0.5)),
@@ -203,7 +203,7 @@ HORIZONTAL = {
     "protocols:hierarchical:evaluation.held_out_site": Change("south", INVALID),
     f"protocols:{GOSSIP}:topology": Change(build("topologies", "star")),
     f"protocols:{GOSSIP}:placement": Change(given={"options.devices": TWO_SITES}),
-    "protocols:dpsgd:clip_radius": Change(0.01),
+    "protocols:d_psgd:clip_radius": Change(0.01),
     "protocols:gosgd:evaluate_every": Change(aspect=INVALID),
     "protocols:gosgd:quorum": Change(
         0.5, given={"options.devices": Devices(named={"south": Device(examples_per_second=0.1)})}
@@ -328,7 +328,7 @@ STAGES = {
     "stages:fed_mgda:epsilon": Change(0.01),
     "stages:dnc:sample": Change(2),
     "stages:dnc:repeats": Change(given={".sample": 2}),
-    "stages:fl_trust:trusted": Change("south"),
+    "stages:fltrust:trusted": Change("south"),
     "stages:*_sum|secure_groups:max_colluding_fraction": Change(0.0, "privacy statement"),
     "stages:*_sum|secure_groups:bits": Change(16, "messages"),
     "stages:*_sum:weights": Change("examples", INVALID),
@@ -336,10 +336,10 @@ STAGES = {
     "stages:encrypted_sum:key_holders": Change(5, "messages"),
     "stages:encrypted_sum:scheme": Change("paillier", "messages"),
     "stages:encrypted_sum:security": Change(aspect="messages"),
-    "stages:proven_sum:linf_bound": Change(0.01),
+    "stages:verifiable_sum:linf_bound": Change(0.01),
     "stages:secure_groups:rule": Change(build("stages", "meamed")),
     "stages:secure_groups:min_group_size": Change(4, "privacy statement"),
-    "stages:correlated_gaussian:correlation": Change(build("correlations", "banded", bands=1)),
+    "stages:dp_ftrl:correlation": Change(build("correlations", "banded", bands=1)),
     "stages:skellam:rdp_only": Change(aspect="privacy statement"),
     "stages:soteria:fraction": Change(0.6),
     "stages:soteria:layer": Change("layers.1.weight"),
@@ -381,7 +381,7 @@ def _serve_scorecard(scenario, folder):
 
 VERTICAL = {
     "protocols:*:align": Change(derive=set_fields(min_intersection=1000), aspect="course"),
-    "protocols:align:split": Change(hs.vertical.Split(seed=1), "messages"),
+    "protocols:psi:split": Change(hs.vertical.Split(seed=1), "messages"),
     "protocols:*:key": Change(("number",), "course"),
     "protocols:*:scheme": Change(
         derive=lambda scheme: "okamoto-uchiyama" if scheme == "paillier" else "paillier", aspect="messages"
@@ -393,39 +393,39 @@ VERTICAL = {
     "protocols:*:family": Change("linear"),
     "protocols:*:exposure": Change("days", given=_for_counts),
     "protocols:*:offset": Change("days", given=_for_counts),
-    "protocols:align|publish_ids:duplicates": Change(aspect="course", given=_reload(lambda rows: [rows[0], *rows])),
+    "protocols:psi|unbalanced_psi:duplicates": Change(aspect="course", given=_reload(lambda rows: [rows[0], *rows])),
     "protocols:joint_correlation:share_weights": Change(given=_reload(options="&weight=days")),
     "protocols:joint_prediction:label_epsilon": Change(1.0, "privacy statement"),
     "protocols:*:share_reasons": Change(("south",), "messages", given=_serve_scorecard),
     "protocols:joint_prediction:stability": Change(given=_serve_scorecard),
     "protocols:scorecard:bad_class": Change("no"),
-    "protocols:information_value|column_selection:binning": Change({"c": Binning(cuts=(0.5,))}),
-    "protocols:information_value|column_selection:trend": Change("descending", given={".min_bin_share": 0.1}),
-    "protocols:information_value|column_selection:min_bin_rows": Change(
+    "protocols:information_value|feature_selection:binning": Change({"c": Binning(cuts=(0.5,))}),
+    "protocols:information_value|feature_selection:trend": Change("descending", given={".min_bin_share": 0.1}),
+    "protocols:information_value|feature_selection:min_bin_rows": Change(
         1, given={".min_bin_share": 0.2, ".binning": {"c": Binning(cuts=(1.5,))}}
     ),
     "protocols:prediction_service:idle": Change(7200.0, "course"),
     "protocols:prediction_service:days": Change(0.5, "course"),
-    "protocols:shared_regression:bands": Change(2),
-    "protocols:shared_regression:scorecard": Change(PointSettings(bad_class="yes"), given={".bands": 2}),
-    "protocols:shared_regression:binning": Change({"c": Binning(cuts=(0.5,))}, given={".bands": 2}),
+    "protocols:mpc_regression:bands": Change(2),
+    "protocols:mpc_regression:scorecard": Change(PointSettings(bad_class="yes"), given={".bands": 2}),
+    "protocols:mpc_regression:binning": Change({"c": Binning(cuts=(0.5,))}, given={".bands": 2}),
     "protocols:prediction_service:max_rows_per_day": Change(1, "answers"),
     "protocols:information_value:woe_encode": Change(given={".min_bin_share": 0.1}),
-    "protocols:column_selection:min_information_value": Change(100.0),
-    "protocols:column_selection:max_vif": Change(1.001),
-    "protocols:column_selection:min_bin_share": Change(0.3),
-    "protocols:split_network|vertical_regression:evaluate_every": Change(aspect="records", given={".test": 0.2}),
-    "protocols:split_network:label_auc": Change(
+    "protocols:feature_selection:min_information_value": Change(100.0),
+    "protocols:feature_selection:max_vif": Change(1.001),
+    "protocols:feature_selection:min_bin_share": Change(0.3),
+    "protocols:split_learning|vertical_regression:evaluate_every": Change(aspect="records", given={".test": 0.2}),
+    "protocols:split_learning:label_auc": Change(
         0.7, given=_set_together("protocol", label_defense="marvell", label_auc=0.6)
     ),
-    "protocols:split_network:label_dcor_weight": Change(given={".label_defense": "max_norm"}),
-    "protocols:split_network:patience": Change(
+    "protocols:split_learning:label_dcor_weight": Change(given={".label_defense": "max_norm"}),
+    "protocols:split_learning:patience": Change(
         1, "course", {".validation_fraction": 0.3, ".epochs": 20, ".optimizer": hs.learners.Adam(0.3)}
     ),
-    "protocols:split_network:noise_multiplier": Change(given={".embedding_clip_norm": 1.0}),
+    "protocols:split_learning:noise_multiplier": Change(given={".embedding_clip_norm": 1.0}),
     "protocols:vertical_regression:optimizer.weight_decay": Change(aspect=INVALID),
     "protocols:vertical_regression:l1": Change(given={".optimizer": hs.SGD(0.1)}),
-    "protocols:shared_regression:batch_size": Change(32),
+    "protocols:mpc_regression:batch_size": Change(32),
     "protocols:secureboost:security_level": Change("112-bit", "messages", {".scheme": "okamoto-uchiyama"}),
     "protocols:secureboost:trees.patience": Change(
         1, given={".validation_fraction": 0.3, ".learning_rate": 1.0, ".rounds": 10}
@@ -433,13 +433,13 @@ VERTICAL = {
     "protocols:secureboost:trees.other_rate": Change(given={".top_rate": 0.5}),
     "protocols:analysis:min_rows": Change(1000, "course"),
     "protocols:analysis:max_abs_sum": Change(1.0, "course", _sum_securely),
-    "protocols:align:method": Change("ecdh", "messages"),
-    "protocols:align:min_intersection": Change(1000, "course"),
+    "protocols:psi:method": Change("ecdh", "messages"),
+    "protocols:psi:min_intersection": Change(1000, "course"),
     "protocols:secureboost:trees.categorical": Change((0,), INVALID),
-    "protocols:split_network:bottom": Change(derive=set_fields(hidden=(5,))),
-    "protocols:split_network:top": Change(hs.learners.MLP(hidden=(5,))),
-    "protocols:shared_regression:security_level": Change("112-bit", "messages", {".encryption": "toy"}),
-    "protocols:shared_regression:encryption": Change("toy", "messages"),
+    "protocols:split_learning:bottom": Change(derive=set_fields(hidden=(5,))),
+    "protocols:split_learning:top": Change(hs.learners.MLP(hidden=(5,))),
+    "protocols:mpc_regression:security_level": Change("112-bit", "messages", {".encryption": "toy"}),
+    "protocols:mpc_regression:encryption": Change("toy", "messages"),
     "protocols:analysis:query": Change(derive=set_fields(columns=("a",))),
     "protocols:analysis:record_level_dp": Change(RecordLevelDP(5.0)),
     "protocols:analysis:tight_noise": Change(True, given=NOISY_QUERY),

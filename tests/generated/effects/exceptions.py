@@ -12,7 +12,7 @@ EXCEPTIONS = {
     "learners:boosted_trees:names_hazard": "it names a column of hansa predict; see tests/starter/test_outputs.py",
     "learners|torch:*:expected_fits": "it is accepted only so that stored plans still load",
     "learners|torch:*:evaluation_batch_size": "it bounds the memory of evaluation, whose result is a mean over all examples",
-    "torch:dpsgd|gradient_tracking|exact_diffusion|d2|push_sum|gosgd|choco:drop_last": (
+    "torch:d_psgd|gradient_tracking|exact_diffusion|d2|push_sum|gosgd|choco:drop_last": (
         "their one step per round takes the first batch of an epoch, which is complete"
     ),
     "torch:perfedavg|pfedme:drop_last": "each step samples its own batches, so no epoch has a last one",

@@ -19,8 +19,8 @@ from tests.generated.protocols.recipes import NODES, get_bindings
 ROOT = Path(__file__).resolve().parents[3]
 PATIENCE = 300.0
 POLICY = {
-    **{key: ["*"] for key in ("protocols", "learners", "submitters", "data", "servers")},
-    "code": ["tests.horizontal.lora_model:*", "tests.generated.protocols.batch_norm_model:*"],
+    **{key: ["*"] for key in ("protocols", "learners", "submitters", "data", "aggregators")},
+    "allowed_imports": ["tests.horizontal.lora_model:*", "tests.generated.protocols.batch_norm_model:*"],
     "approval": "manual", "min_parties": 1, "min_key_level": "toy", "max_deadline": 3600.0, "allow_evaluation": True,
     "defaults": "0.3",  # the plans use every construction, and their results must equal those of a simulation
 }  # fmt: skip
@@ -94,13 +94,13 @@ class Cluster:
         (self.folder / "kills").mkdir()
         (self.folder / "hub").mkdir(mode=0o700)
         settings = {"listen": f"127.0.0.1:{free_port()}", "data": get_bindings(self.folder, "hub")}
-        settings |= {"policy": {"code": POLICY["code"]}, "limits": {"join": PATIENCE}}
+        settings |= {"policy": {"allowed_imports": POLICY["allowed_imports"]}, "limits": {"join_timeout": PATIENCE}}
         (self.folder / "hub" / "hub.toml").write_text(plans.to_toml(settings))
         self.machines["hub"] = Machine(self.folder, "hub", "hub", "--federation", "trial")
         self.machines["hub"].wait_until_ready()
         for name, kind in (dict.fromkeys(NODES, "node") | {"ada": "submitter", "olga": "observer"}).items():
             self.hansa("hub", "invite", name, "--kind", kind, "--out", self.folder / f"{name}.token")
-            self.hansa(name, "join", self.folder / f"{name}.token")
+            self.hansa(name, "join_timeout", self.folder / f"{name}.token")
         for name in NODES:
             settings = {"data": get_bindings(self.folder, name), "policy": POLICY}
             (self.folder / name / "node.toml").write_text(plans.to_toml(settings))

@@ -28,11 +28,11 @@ SOFTMAX = {"name": "softmax", "batch_size": 8, "optimizer": SGD}
 MLP = SOFTMAX | {"name": "mlp", "hidden": [4]}
 LORA = {"name": "torch", "model": "tests.horizontal.lora_model:Adapted", "batch_size": 8, "optimizer": SGD}
 BATCH_NORM = LORA | {"model": "tests.generated.protocols.batch_norm_model:make_model", "drop_last": True}
-TREES = {"rounds": 3, "depth": 3, "bins": 8, "least_rows": 2}
+TREES = {"rounds": 3, "max_depth": 3, "max_bins": 8, "min_samples_leaf": 2}
 REQUESTS = [PredictionRequest(1, [["p10"]]), PredictionRequest(2, [["p11"], ["p12"]])]
 """What the guest's owner asks a prediction service."""
-CLIP = {"name": "clip", "bound": 2.0}
-EXACT_SUM = ({"name": "clip", "bound": 1.0}, {"name": "secure_sum"})
+CLIP = {"name": "clip", "clip_norm": 2.0}
+EXACT_SUM = ({"name": "clip", "clip_norm": 1.0}, {"name": "secure_sum"})
 EVALUATED = {"evaluation": {"parties_every": 1}}
 
 
@@ -87,11 +87,15 @@ SPECIAL = {
     "driver": _set("driver", {"main": small_driver.REFERENCE}),
     "fedbn": _set("fedbn", learner=BATCH_NORM),
     "gosgd": _set("gosgd", tolerance=None),  # a peer mixes whatever has arrived
-    "boosting": _set("boosting", {"shown": True}, learner={"name": "boosted_trees", "depth": 2, "bins": 8}),
+    "boosting": _set(
+        "boosting", {"reveal_histograms": True}, learner={"name": "boosted_trees", "max_depth": 2, "max_bins": 8}
+    ),
     "analysis": _set("analysis", {"query": {"name": "statistics", "columns": ["a", "b"]}}),
-    "psi": _set("psi", {"method": "oblivious_transfer"}),
+    "psi": _set("psi", {"method": "kkrt"}),
     "secureboost": _set("secureboost", {"trees": TREES, "scheme": "oblivious_transfer"}),
-    "split_learning": _set("split_learning", {"epochs": 2, "batch_size": 1000, "hide_labels": "none"}, tolerance=1e-4),
+    "split_learning": _set(
+        "split_learning", {"epochs": 2, "batch_size": 1000, "label_defense": "none"}, tolerance=1e-4
+    ),
     "vertical_regression": _set("vertical_regression", {"epochs": 3}, tolerance=1e-2),  # the guest noises its targets
     "mpc_regression": _set("mpc_regression", {"epochs": 3}, tolerance=1e-2),
     "transfer_learning": _set("transfer_learning", tolerance=1e-3),
@@ -141,9 +145,9 @@ VARIANTS = {
     ),
 }
 OPTIONS = {
-    "baselines": _set("fedavg", {"evaluation": {"compare": {"models": ["common", "tuned", "prior", "local"]}}}),
+    "baselines": _set("fedavg", {"evaluation": {"compare": {"models": ["global", "finetuned", "prior", "local"]}}}),
     "boosting_bagging": dataclasses.replace(
-        SPECIAL["boosting"], protocol={"name": "boosting", "bagging": True, "shown": True}
+        SPECIAL["boosting"], protocol={"name": "boosting", "bagging": True, "reveal_histograms": True}
     ),
     "secureboost_noise": _set(
         "secureboost",
@@ -152,7 +156,14 @@ OPTIONS = {
     ),
     "split_learning_noise": _set(
         "split_learning",
-        {"epochs": 2, "batch_size": 32, "pipeline_depth": 1, "bound": 1.0, "noise_multiplier": 0.5, "test": 0.2},
+        {
+            "epochs": 2,
+            "batch_size": 32,
+            "pipeline_depth": 1,
+            "embedding_clip_norm": 1.0,
+            "noise_multiplier": 0.5,
+            "test": 0.2,
+        },
     ),
     "split_learning_sum": _set("split_learning", {"epochs": 2, "secure_sum": True}, nodes=3),
     "regression_two_hosts": _set("vertical_regression", {"epochs": 2, "test": 0.2, "label_epsilon": 3.0}, nodes=3),
@@ -164,13 +175,13 @@ OPTIONS = {
     "regression_prediction": _set("joint_prediction", model="regression_two_hosts", nodes=3),
     "boosting_noise": dataclasses.replace(
         SPECIAL["boosting"],
-        protocol={"name": "boosting", "rounds": 1, "row_noise": {"epsilon": 5.0}, "ranges": [[-3.0, 3.0]] * 4},
+        protocol={"name": "boosting", "rounds": 1, "record_level_dp": {"epsilon": 5.0}, "ranges": [[-3.0, 3.0]] * 4},
         aggregation=EXACT_SUM,
         nodes=3,
     ),
     "analysis_noise": _set(
         "analysis",
-        {"query": {"name": "histogram", "column": "a", "edges": [-1.0, 0.0, 1.0]}, "row_noise": {"epsilon": 5.0}},
+        {"query": {"name": "histogram", "column": "a", "edges": [-1.0, 0.0, 1.0]}, "record_level_dp": {"epsilon": 5.0}},
         aggregation=EXACT_SUM,
         nodes=3,
     ),
@@ -197,7 +208,7 @@ OPTIONS = {
     ),
     "driver_sums": _set("driver", {"main": small_driver.REFERENCE, "visibility": "sums"}, nodes=3),
     "unbalanced_query": _set("psi", model="unbalanced_psi", input="ids"),
-    "woe_selection": _set("feature_selection", {"weights": True, "bins": 4, "align": {"split": {"test": 0.0}}}),
+    "woe_selection": _set("feature_selection", {"woe_encode": True, "bins": 4, "align": {"split": {"test": 0.0}}}),
     "woe_regression": _set(
         "mpc_regression", {"epochs": 3}, model="woe_selection", input="columns", guest_data="columns", tolerance=1e-2
     ),
@@ -218,10 +229,16 @@ def get_recipe(name):
     recipe = VARIANTS.get(name) or OPTIONS.get(name) or SPECIAL.get(name) or _set(name)
     fields = {field.name: field for field in dataclasses.fields(registry.find("protocols", recipe.protocol["name"]))}
     small = {
-        "rounds": 3, "cohort": recipe.nodes, "concurrency": recipe.nodes, "buffer": recipe.nodes, "quorum": 1.0,
-        "deadline": TIMEOUT, "level": "toy", "test": 0.0,  # which rows are held out depends on the secret order of PSI
+        "rounds": 3, "cohort": recipe.nodes, "concurrency": recipe.nodes, "buffer_size": recipe.nodes, "quorum": 1.0,
+        "deadline": TIMEOUT, "security_level": "toy", "test": 0.0,  # which rows are held out depends on the secret order of PSI
     }  # fmt: skip
-    values = {"mu": 0.1, "server_learning_rate": 0.1, "codec": {"name": "quantize", "bits": 8}, "pace": 1.0, "edges": 1}
+    values = {
+        "mu": 0.1,
+        "server_learning_rate": 0.1,
+        "codec": {"name": "quantize", "bits": 8},
+        "gamma": 1.0,
+        "edges": 1,
+    }
     required = [key for key, field in fields.items() if field.default is field.default_factory is dataclasses.MISSING]
     settings = {key: value for key, value in small.items() if key in fields}
     settings |= {key: value for key, value in values.items() if key in required} | recipe.protocol

@@ -202,7 +202,9 @@ async def start_node(fed, node, name):
         f"csv:{fed.folder}/rows-{node}.csv?target=y", test=get_test_share(name), on_change="continue"
     )
 
-    policy = replace(ANYTHING, code=tuple(POLICY["code"]), max_deadline=3600.0, allow_evaluation=True)
+    policy = replace(
+        ANYTHING, allowed_imports=tuple(POLICY["allowed_imports"]), max_deadline=3600.0, allow_evaluation=True
+    )
     fed.workers[node] = InlineWorkers(loading.load_serialized)
     await fed.start_node(node, NodeSettings(data=data, policy=policy))
 
@@ -278,7 +280,9 @@ def test_node_continues_rightly_or_refuses(name, interruption, tmp_path, monkeyp
         async with federation(tmp_path, rename_parties(iris.__wrapped__(3), NODES), start=()) as fed:
             await fed.stop_hub()
             settings = HubSettings()
-            await fed.start_hub(replace(settings, policy=replace(settings.policy, code=tuple(POLICY["code"]))))
+            await fed.start_hub(
+                replace(settings, policy=replace(settings.policy, allowed_imports=tuple(POLICY["allowed_imports"])))
+            )
             for node in NODES[: get_recipe(name).nodes]:
                 await start_node(fed, node, name)
 

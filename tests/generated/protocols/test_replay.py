@@ -56,7 +56,7 @@ def test_protocol_survives_replay(name, folder):
 @pytest.mark.parametrize("name", select(list_names("stages")))
 def test_stage_survives_replay(name):
     data = regression([8] * PARTIES, names=[f"p{index}" for index in range(PARTIES)])
-    sampling = {"sampling": RoundRobin()} if name == "correlated_gaussian" else {}
+    sampling = {"sampling": RoundRobin()} if name == "dp_ftrl" else {}
     protocol = hs.FedAvg(rounds=2, cohort=PARTIES, quorum=1.0, **sampling)
     laws.survives_replay(hs.Plan(protocol, hs.learners.Linear(), build_pipeline(name)), data)
 
@@ -82,7 +82,7 @@ def test_secure_groups_survive_replay():
 
 
 def test_placement_by_latency_survives_replay():
-    protocol = registry.find("protocols", "d_psgd")(rounds=1, places="links")
+    protocol = registry.find("protocols", "d_psgd")(rounds=1, placement="links")
     laws.survives_replay(hs.Plan(protocol, LeastSquares()), regression([4] * 5))
 
 

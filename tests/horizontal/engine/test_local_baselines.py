@@ -103,7 +103,7 @@ def test_knn_baseline_uses_local_rows() -> None:
     learner: Any = hs.learners.MLP((8,), dtype="float64", batch_size=10, optimizer=hs.SGD(0.1), classes=3)
     permuted = {f"s{shift}": (x, (y + shift) % 3) for shift in range(3) for x, y in [make_client_data((0.3, 0.3, 0.4))]}
     outcome = run(
-        PersonalizationBaselines(("common", "neighbours")),
+        PersonalizationBaselines(("global", "knn_per")),
         learner=learner,
         data=hs.data.from_parties({**permuted, "a": make_client_data((0.4, 0.3, 0.3))}),
     )
@@ -119,9 +119,7 @@ def test_knn_baseline_supports_binary_labels() -> None:
         }
     )
     learner: Any = hs.learners.MLP((8,), batch_size=10, optimizer=hs.SGD(0.1), classes=2)
-    protocol = hs.FedAvg(
-        rounds=1, cohort=2, evaluation=hs.Evaluation(compare=PersonalizationBaselines(("neighbours",)))
-    )
+    protocol = hs.FedAvg(rounds=1, cohort=2, evaluation=hs.Evaluation(compare=PersonalizationBaselines(("knn_per",))))
     outcome = hs.simulate(hs.Plan(protocol, learner), data).raise_if_failed()
     assert outcome.metrics["party_neighbours_accuracy"] > 0.7
 

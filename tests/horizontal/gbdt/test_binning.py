@@ -130,7 +130,7 @@ def test_model_of_0_2_rounds_its_inputs_to_float32():
         ({"shown": True, "bagging": True}, hs.mean()),
         ({"shown": True, "cyclic": True}, hs.mean()),
         pytest.param({}, hs.clip(1.0) | hs.secure_sum(), marks=pytest.mark.slow),
-        ({"row_noise": hs.analytics.RecordLevelDP(epsilon=10.0), "ranges": ((1e9 - 0.5, 1e9 + 6.5),)}, hs.mean()),
+        ({"record_level_dp": hs.analytics.RecordLevelDP(epsilon=10.0), "ranges": ((1e9 - 0.5, 1e9 + 6.5),)}, hs.mean()),
     ],
 )
 def test_run_separates_values_that_float32_merges(settings, aggregation):

@@ -30,7 +30,7 @@ from tests.analytics.gaussian_mechanism import gaussian_delta
 
 RANGE = ((-2.0, 2.0),)
 NOISE = RecordLevelDP(epsilon=2.0, delta=1e-6)
-SMALL: Any = {"depth": 2, "bins": 7, "learning_rate": 0.5}
+SMALL: Any = {"max_depth": 2, "max_bins": 7, "learning_rate": 0.5}
 
 
 def make_noise(rounds: int = 3, **settings: Any) -> HistogramNoise:
@@ -98,7 +98,7 @@ def test_resumed_run_skips_possibly_answered_requests() -> None:
             me.run(program["server"].program)
         requested.append(next(message.round for _, message in me.sent if isinstance(message, LeafTask)))
         state = me.saved
-    assert requested == [1, 1 + SMALL["depth"]]
+    assert requested == [1, 1 + SMALL["max_depth"]]
 
 
 def test_row_with_unknown_label_is_skipped() -> None:
@@ -155,8 +155,12 @@ def test_settings_without_dp_guarantee_are_rejected() -> None:
         ({"ranges": ((1.0, 0.0),)}, {}, "needs ranges"),
         ({"ranges": RANGE, "bagging": True}, {}, "remove bagging"),
         ({"ranges": RANGE, "evaluation": hs.Evaluation(held_out_clients=1)}, {}, "evaluation.held_out_clients"),
-        ({"ranges": RANGE, "row_noise": None}, {}, "remove ranges"),
-        ({"ranges": RANGE, "row_noise": RecordLevelDP(100.0)}, {}, "the server would see each party's histograms"),
+        ({"ranges": RANGE, "record_level_dp": None}, {}, "remove ranges"),
+        (
+            {"ranges": RANGE, "record_level_dp": RecordLevelDP(100.0)},
+            {},
+            "the server would see each party's histograms",
+        ),
     ):
         with pytest.raises((ConfigError, PlanError), match=pattern):
-            hs.Plan(FederatedGBDT(**{"rounds": 1, "row_noise": NOISE, **settings}), BoostedTrees(**learner))  # type: ignore[arg-type]
+            hs.Plan(FederatedGBDT(**{"rounds": 1, "record_level_dp": NOISE, **settings}), BoostedTrees(**learner))  # type: ignore[arg-type]

@@ -25,7 +25,7 @@ from hansa.testing import FakeParty, laws, regression
 from tests.horizontal.gbdt.tables import QUIET, SECURE, table
 
 NO_FAULTS = FaultPlan()
-SMALL: Any = {"depth": 2, "bins": 8, "min_samples_leaf": 5, "learning_rate": 0.5}
+SMALL: Any = {"max_depth": 2, "max_bins": 8, "min_samples_leaf": 5, "learning_rate": 0.5}
 
 
 def pooled_data(classes: int) -> Any:
@@ -42,7 +42,9 @@ def train_gbdt(
     **settings: Any,
 ) -> Run:
     aggregation = aggregation or hs.mean()
-    protocol = FederatedGBDT(rounds=rounds, **{"shown": not aggregation.is_secure, "evaluation": QUIET, **settings})
+    protocol = FederatedGBDT(
+        rounds=rounds, **{"reveal_histograms": not aggregation.is_secure, "evaluation": QUIET, **settings}
+    )
     return hs.simulate(hs.Plan(protocol, learner or BoostedTrees(**SMALL), aggregation), data, faults=faults)
 
 
@@ -144,7 +146,7 @@ def test_resumes_from_checkpoint() -> None:
 
 @pytest.mark.slow
 def test_no_schedule_deadlocks() -> None:
-    quick: Any = {"shown": True, "quorum": 0.5, "deadline": 10.0, "evaluation": QUIET}
+    quick: Any = {"reveal_histograms": True, "quorum": 0.5, "deadline": 10.0, "evaluation": QUIET}
     plan = hs.Plan(FederatedGBDT(rounds=2, **quick), BoostedTrees(loss="squared_error", **SMALL))
     laws.never_deadlocks(plan, regression((30, 40, 35)), examples=20)
 

@@ -28,12 +28,12 @@ POLICY = '[policy]\napproval = "automatic"\n' + "".join(
 SECURE_SUM = """
 [[aggregation]]
 name = "clip"
-bound = 10.0
+clip_norm = 10.0
 
 [[aggregation]]
 name = "secure_sum"
 weights = "examples"
-most_examples = 400
+max_weight = 400
 """
 TIMEOUT = 300
 
@@ -76,7 +76,7 @@ def deploy(machines, options, programs=""):
     machines.start("hub", "--federation", "league", "--listen", address)
     machines.processes["hub"].terminate()
     machines.processes["hub"].wait()
-    (folder / "hub/hub.toml").write_text(f'listen = "{address}"\n[policy]\ncode = ["*"]\n')
+    (folder / "hub/hub.toml").write_text(f'listen = "{address}"\n[policy]\nallowed_imports = ["*"]\n')
     machines.start("hub")
     for name, own in zip(NODES, options, strict=True):
         run_command("invite", name, "--out", folder / f"{name}.token", "--home", folder / "hub")

@@ -41,12 +41,12 @@ def fit_deltas(learner: Torch, work: LocalWork | None = None) -> Any:
 
 
 def test_unit_rates_change_nothing_and_zero_rate_freezes() -> None:
-    assert np.array_equal(fit_deltas(replace(PLAIN, rates={"0": 1.0, "2": 1.0})), fit_deltas(PLAIN))
-    frozen = fit_deltas(replace(PLAIN, rates={"0": 0.0}))
+    assert np.array_equal(fit_deltas(replace(PLAIN, layer_lr_scales={"0": 1.0, "2": 1.0})), fit_deltas(PLAIN))
+    frozen = fit_deltas(replace(PLAIN, layer_lr_scales={"0": 0.0}))
     assert np.array_equal(frozen, fit_deltas(PLAIN, LocalWork(1, trainable=TOP))) and frozen.any()
-    both = replace(PLAIN, rates={"0": 0.0, "2": 0.5}, clip_gradient=0.5)
+    both = replace(PLAIN, layer_lr_scales={"0": 0.0, "2": 0.5}, max_grad_norm=0.5)
     assert not both.fit(START, DATAS[0], LocalWork(1), KEYS[0]).delta.array[:24].any()
-    half = replace(PLAIN, rates={"0": 0.5, "2": 0.5})
+    half = replace(PLAIN, layer_lr_scales={"0": 0.5, "2": 0.5})
     slower = replace(PLAIN, optimizer=replace(MOMENTUM_SGD, learning_rate=0.05))
     np.testing.assert_allclose(fit_deltas(half), fit_deltas(slower), rtol=1e-9, atol=1e-12)
 
@@ -56,7 +56,7 @@ def test_unit_rates_change_nothing_and_zero_rate_freezes() -> None:
     "optimizer", [SGD(0.1), MOMENTUM_SGD, Adam(0.05, weight_decay=0.1), AdamW(0.05, weight_decay=0.3)]
 )
 def test_rates_match_torch_param_groups(optimizer: Any) -> None:
-    learner = replace(PLAIN, optimizer=optimizer, epochs=3, batch_size=12, rates={"2": 0.1, "2.1": 1.0})
+    learner = replace(PLAIN, optimizer=optimizer, epochs=3, batch_size=12, layer_lr_scales={"2": 0.1, "2.1": 1.0})
     delta = learner.fit(START, DATAS[0], LocalWork(1), KEYS[0]).delta.array
     module = learner.to_native(START)
     rates = {"0": 1.0, "2.0": 0.1, "2.1": 1.0}
@@ -77,7 +77,7 @@ def test_rates_match_torch_param_groups(optimizer: Any) -> None:
 
 
 def test_layer_unfreezes_at_its_round() -> None:
-    learner = replace(PLAIN, unfreezes={"0": 3, "2.0": 2})
+    learner = replace(PLAIN, unfreeze_at_round={"0": 3, "2.0": 2})
     trained_layers = [
         {
             name.rpartition(".")[0]
@@ -96,7 +96,7 @@ def test_layer_unfreezes_at_its_round() -> None:
 
 def test_unfreezing_rounds_are_one_based() -> None:
     data = hs.data.arrays(DATAS[0].x, DATAS[0].y).partition(hs.data.IID(), parties=2)
-    learner = replace(PLAIN, unfreezes={"0": 2, "2": 3})
+    learner = replace(PLAIN, unfreeze_at_round={"0": 2, "2": 3})
     runs = [
         hs.simulate(hs.Plan(hs.FedAvg(rounds=rounds, cohort=2), learner), data, progress=False) for rounds in (1, 2)
     ]
@@ -111,16 +111,16 @@ def test_unfreezing_rounds_are_one_based() -> None:
 
 def test_invalid_layer_settings_are_rejected() -> None:
     for settings, message in (
-        ({"rates": {"0": -1.0}}, "must be 0 or above"),
-        ({"unfreezes": {"0": 0}}, "integer of at least 1"),
-        ({"rates": {"0": 0.5}, "private": DPSGDConfig(1.0)}, "per-layer settings"),
+        ({"layer_lr_scales": {"0": -1.0}}, "must be 0 or above"),
+        ({"unfreeze_at_round": {"0": 0}}, "integer of at least 1"),
+        ({"layer_lr_scales": {"0": 0.5}, "dp_sgd": DPSGDConfig(1.0)}, "per-layer settings"),
     ):
         with pytest.raises(ConfigError, match=message):
             replace(PLAIN, **settings)
-    for invalid in ({"rates": {"1": 0.5}}, {"unfreezes": {"head": 2}}):
+    for invalid in ({"layer_lr_scales": {"1": 0.5}}, {"unfreeze_at_round": {"head": 2}}):
         with pytest.raises(ConfigError, match="the model has no layer"):
             replace(PLAIN, **invalid).fit(START, DATAS[0], LocalWork(1), KEYS[0])
-    layered = replace(PLAIN, optimizer=SGD(0.1), rates={"0": 0.5})
+    layered = replace(PLAIN, optimizer=SGD(0.1), layer_lr_scales={"0": 0.5})
     with pytest.raises(ConfigError, match="per-layer learning rates"):
         replace(layered, engine="batched").fit(START, DATAS[0], LocalWork(1), KEYS[0])
     with pytest.raises(PlanError, match="one learning rate for all layers"):

@@ -48,7 +48,7 @@ def test_cluster_is_bit_identical_and_survives_node_loss_but_not_head_loss(
     def kill_machine() -> None:
         cluster.remove_node(next(iter(cluster.worker_nodes)), allow_graceful=False)
 
-    serial, disturbed = run("faults").raise_if_failed(), run("faults", kill_machine, on=on).raise_if_failed()
+    serial, disturbed = run("faults").raise_if_failed(), run("faults", kill_machine, backend=on).raise_if_failed()
     assert disturbed.log.digest() == serial.log.digest() and get_model_bytes(disturbed) == get_model_bytes(serial)
     # Ray still counts the machine until it misses its heartbeats.
     cluster.wait_for_nodes(60)
@@ -66,10 +66,12 @@ def test_cluster_is_bit_identical_and_survives_node_loss_but_not_head_loss(
 
     for width in (10_000, 100_000):  # a model sent in inline chunks, and one that goes through the object store
         network = MLP(hidden=(width,), batch_size=5)
-        assert get_model_bytes(run("fedavg", learner=network, on=on)) == get_model_bytes(run("fedavg", learner=network))
+        assert get_model_bytes(run("fedavg", learner=network, backend=on)) == get_model_bytes(
+            run("fedavg", learner=network)
+        )
 
     with pytest.raises(ConfigError, match="has 1 CPUs and 0 GPUs, too few for 2 workers"):
-        run("fedavg", on=on, workers=2)
+        run("fedavg", backend=on, workers=2)
 
     import hansa.simulation.workers.ray as workers
 
@@ -78,13 +80,13 @@ def test_cluster_is_bit_identical_and_survives_node_loss_but_not_head_loss(
 
     with monkeypatch.context() as patched:
         patched.setattr(workers, "_OBJECT_STORE_MIN_BYTES", 0)
-        assert "object store is full" in run("fedavg", lambda: patched.setattr(ray, "put", full), on=on).cause
+        assert "object store is full" in run("fedavg", lambda: patched.setattr(ray, "put", full), backend=on).cause
         with pytest.raises(ConfigError, match="object store is full"):
-            run("fedavg", on=on)
+            run("fedavg", backend=on)
 
     monkeypatch.setattr(workers, "_HEALTH_CHECK_INTERVAL", 0.0)
     monkeypatch.setattr(workers, "_HEAD_TIMEOUT", 1.0)
-    headless = run("fedavg", cluster.head_node.kill_gcs_server, on=on)
+    headless = run("fedavg", cluster.head_node.kill_gcs_server, backend=on)
     assert isinstance(headless.error, WorkerLost)
     assert "head node is down" in headless.cause
 
@@ -96,7 +98,7 @@ def test_run_goes_on_with_the_workers_that_have_started(cluster: Any, monkeypatc
     on = f"ray:{cluster.address}"
     cluster.wait_for_nodes(60)
     with pytest.raises(ConfigError, match="must fit on one machine"):
-        simulate_one_round(on=on, threads=2)
+        simulate_one_round(backend=on, threads=2)
 
     # Somebody else holds one of the two CPUs. Ray's own wait is replaced, so that the test does not last until its timeout.
     assert workers.join_cluster(cluster.address, 0)
@@ -109,7 +111,7 @@ def test_run_goes_on_with_the_workers_that_have_started(cluster: Any, monkeypatc
 
         monkeypatch.setattr(ray, "wait", wait_for_the_first)
         with pytest.warns(UserWarning, match="only 1 of 2 Ray workers"):
-            crowded = simulate_one_round(on=on).raise_if_failed()
+            crowded = simulate_one_round(backend=on).raise_if_failed()
     finally:
         ray.shutdown()
 
@@ -140,7 +142,7 @@ def simulate_one_round(**settings: Any) -> hs.Run:
 
 def test_unusable_cluster_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match=r"no Ray cluster is reachable at '127\.0\.0\.1:1'; start one with"):
-        simulate_one_round(on="ray:127.0.0.1:1")
+        simulate_one_round(backend="ray:127.0.0.1:1")
 
     def another_version(**_: Any) -> None:
         from ray._private.utils import check_version_info
@@ -152,16 +154,16 @@ def test_unusable_cluster_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(ray, "init", wrong_token)
     with pytest.raises(ConfigError, match=r"cluster at 'auto' rejected this machine's token; copy ~/\.ray/auth_token"):
-        simulate_one_round(on="ray:auto")
+        simulate_one_round(backend="ray:auto")
 
     monkeypatch.setattr(ray, "init", another_version)
     with pytest.raises(
         ConfigError, match=r"has Ray 2\.9\.0 on Python 3\.9\.1, but this process has Ray 2\..*install the same"
     ):
-        simulate_one_round(on="ray")
+        simulate_one_round(backend="ray")
     monkeypatch.setitem(sys.modules, "hansa.simulation.workers.ray", None)
     with pytest.raises(MissingExtra, match="the 'ray' extra"):
-        simulate_one_round(on="ray")
+        simulate_one_round(backend="ray")
 
 
 @pytest.mark.parametrize(

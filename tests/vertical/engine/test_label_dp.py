@@ -12,7 +12,7 @@ from hansa.vertical.engine import aligned_labels
 from hansa.vertical.transfer_learning import programs as transfer
 
 ROWS = 60
-TOY = {"scheme": "okamoto-uchiyama", "level": "toy"}
+TOY = {"scheme": "okamoto-uchiyama", "security_level": "toy"}
 PROTOCOLS = [
     VerticalRegression(epochs=2, evaluate_every=1, **TOY),
     MPCRegression(epochs=2),

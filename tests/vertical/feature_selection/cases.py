@@ -19,7 +19,13 @@ Y = (X[:, 0] + X[:, 2] + X[:, 5] > 0).astype(np.int64)  # columns 1 and 4 are no
 
 
 def plan(**settings: Any) -> hs.Plan:
-    config = {"min_information_value": 0.25, "max_vif": 5.0, "bins": 9, "level": "toy", "scheme": "okamoto-uchiyama"}
+    config = {
+        "min_information_value": 0.25,
+        "max_vif": 5.0,
+        "bins": 9,
+        "security_level": "toy",
+        "scheme": "okamoto-uchiyama",
+    }
     return hs.Plan(FeatureSelection(**{**config, "deadline": 20.0, **settings}))
 
 

@@ -23,7 +23,9 @@ from tests.vertical.linear.he_cases import COLUMNS, ROWS, X, data
 
 
 def plan(**settings: Any) -> hs.Plan:
-    return hs.Plan(JointCorrelation(**{"level": "toy", "scheme": "okamoto-uchiyama", "deadline": 20.0, **settings}))
+    return hs.Plan(
+        JointCorrelation(**{"security_level": "toy", "scheme": "okamoto-uchiyama", "deadline": 20.0, **settings})
+    )
 
 
 def test_correlations_match_the_joined_table() -> None:

@@ -27,7 +27,9 @@ BINS = 6
 
 def plan(**settings: Any) -> hs.Plan:
     return hs.Plan(
-        InformationValue(**{"bins": BINS, "level": "toy", "deadline": 20.0, "categorical": {"shop": (1,)}, **settings})
+        InformationValue(
+            **{"bins": BINS, "security_level": "toy", "deadline": 20.0, "categorical": {"shop": (1,)}, **settings}
+        )
     )
 
 

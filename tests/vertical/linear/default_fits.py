@@ -10,7 +10,7 @@ from hansa.vertical import JointPrediction, MPCRegression, VerticalRegression
 
 def he(**settings):
     scheme = "paillier" if settings.get("family") in ("poisson", "exponential") else "okamoto-uchiyama"
-    return VerticalRegression(**{"test": 0.0, "level": "toy", "scheme": scheme, **settings})
+    return VerticalRegression(**{"test": 0.0, "security_level": "toy", "scheme": scheme, **settings})
 
 
 def mpc(**settings):

@@ -57,7 +57,7 @@ def test_matches_centralized_gradient_descent(
 def test_multiclass_is_one_vs_rest(kind: Any, target_noise: list[Array]) -> None:
     y, config = np.digitize(SCORE, [-0.5, 0.7]), dict[str, Any](epochs=3, classes=3, l1=0.05, l2=0.1)
     if kind is VerticalRegression:
-        config |= {"optimizer": hs.SGD(0.3), "scheme": "okamoto-uchiyama", "level": "toy"}
+        config |= {"optimizer": hs.SGD(0.3), "scheme": "okamoto-uchiyama", "security_level": "toy"}
     else:
         config |= {"learning_rate": 0.3}
     run = hs.simulate(hs.Plan(kind(**config)), data(y=y))
@@ -138,7 +138,7 @@ def test_differencing_attack_reveals_a_target(protocol: Any) -> None:
 def test_host_views_depend_only_on_randomized_labels(kind: Any) -> None:
     config: dict[str, Any] = {"epochs": 1, "test": 0.0}
     if kind is VerticalRegression:
-        config |= {"optimizer": hs.SGD(0.5), "scheme": "okamoto-uchiyama", "level": "toy"}
+        config |= {"optimizer": hs.SGD(0.5), "scheme": "okamoto-uchiyama", "security_level": "toy"}
     ids, y = np.arange(ROWS), TARGETS["logistic"]
 
     def trained(labels: Array, **settings: Any) -> tuple[RegressionPart, RegressionPart]:

@@ -13,7 +13,7 @@ from hansa.vertical.linear.design import encode_features
 from hansa.vertical.linear.target_noise import calibrate_noise
 
 ROWS, FEATURES = 60, 12
-HE = {"epochs": 1, "test": 0.0, "optimizer": hs.SGD(1.0), "scheme": "okamoto-uchiyama", "level": "toy"}
+HE = {"epochs": 1, "test": 0.0, "optimizer": hs.SGD(1.0), "scheme": "okamoto-uchiyama", "security_level": "toy"}
 
 
 def tables(hosts=1):

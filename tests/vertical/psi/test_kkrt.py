@@ -27,7 +27,7 @@ from hansa.vertical.psi.kkrt import Asked, Choices, Offer, Values
 from hansa.vertical.psi.messages import Blinded, Common, Places
 from tests.vertical.psi.cases import BANK, PHONE, intersection_ids, names, run, table
 
-FAST = PSI(method="oblivious_transfer")
+FAST = PSI(method="kkrt")
 
 
 def two_party_data() -> dict[str, hs.data.FederatedData]:
@@ -41,7 +41,7 @@ def two_party_data() -> dict[str, hs.data.FederatedData]:
 @given(names, names)
 def test_kkrt_matches_ecdh_intersection_and_order(guest_ids: list[str], host_ids: list[str]) -> None:
     key = ("exact",)
-    outcome = run(PSI(key=key, min_intersection=0, method="oblivious_transfer"), guest_ids, host_ids)
+    outcome = run(PSI(key=key, min_intersection=0, method="kkrt"), guest_ids, host_ids)
     slow = run(PSI(key=key, min_intersection=0), guest_ids, host_ids)
     assert (
         intersection_ids(outcome, "guest", guest_ids)
@@ -101,7 +101,7 @@ def test_restart_network_and_failure_conformance() -> None:
     def right(outcome: hs.Run) -> None:
         assert sorted(intersection_ids(outcome, "guest", BANK)) == ["ada", "eve", "ida"]
 
-    laws.never_deadlocks(hs.Plan(PSI(deadline=10.0, method="oblivious_transfer")), two_party_data(), right=right)
+    laws.never_deadlocks(hs.Plan(PSI(deadline=10.0, method="kkrt")), two_party_data(), right=right)
     laws.runs_over_a_network(hs.Plan(FAST), two_party_data())
     laws.survives_state_loss(hs.Plan(FAST), two_party_data())
 
@@ -133,20 +133,20 @@ def test_kkrt_is_default_when_faster_and_no_leakier(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.slow
 def test_host_gets_no_output_below_min_intersection() -> None:
-    few = run(PSI(method="oblivious_transfer", min_intersection=4), BANK, PHONE, record=("host-0",))
+    few = run(PSI(method="kkrt", min_intersection=4), BANK, PHONE, record=("host-0",))
     assert isinstance(few.error, QuorumNotReached) and not few.view("host-0").of(Common)
 
 
 def test_unsupported_plans_are_rejected() -> None:
     with pytest.raises(ConfigError, match=r"PSI\.output='count' needs ECDH"):
-        PSI(method="oblivious_transfer", output="count")
+        PSI(method="kkrt", output="count")
     error = run(FAST, BANK, PHONE, PHONE).error
     assert error is not None and "supports one host, but the run has 2" in str(error)
 
 
 def test_dropout_error_names_party() -> None:
     faults = FaultPlan(partitions=(NetworkPartition(("phone",), 0.0, math.inf),))
-    error = hs.simulate(hs.Plan(PSI(deadline=9.0, method="oblivious_transfer")), two_party_data(), faults=faults).error
+    error = hs.simulate(hs.Plan(PSI(deadline=9.0, method="kkrt")), two_party_data(), faults=faults).error
     assert isinstance(error, QuorumNotReached) and "phone" in str(error)
 
 

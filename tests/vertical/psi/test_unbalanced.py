@@ -124,7 +124,7 @@ def test_batches_may_arrive_out_of_order(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_unsupported_queries_are_rejected() -> None:
     data = parties(BANK, PHONE)
-    setup = run_setup(data, most=3)
+    setup = run_setup(data, max_queries=3)
     aligned = hs.simulate(hs.Plan(PSI()), data)
     for run, pattern in [
         (run_query(data, setup), "more than the 3 ids that UnbalancedPSI.max_queries"),
@@ -133,7 +133,7 @@ def test_unsupported_queries_are_rejected() -> None:
             run_query(parties(BANK, PHONE, SHOP), run_setup(parties(BANK, PHONE, SHOP)), PSI(output="count")),
             "output='count'",
         ),
-        (run_query(data, setup, PSI(method="oblivious_transfer")), "PSI.method"),
+        (run_query(data, setup, PSI(method="kkrt")), "PSI.method"),
         (run_query(data, setup, PSI(key=("exact",))), "key = ['text'], but PSI.key is ['exact']"),
         (run_query(data, aligned), "must name an unbalanced_psi run"),
     ]:

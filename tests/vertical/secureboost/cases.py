@@ -33,7 +33,7 @@ SMALL_TREES = GradientBoosting(rounds=2, max_depth=2, min_samples_leaf=8, learni
 def plan(trees: GradientBoosting = SMALL_TREES, **settings: Any) -> hs.Plan:
     config: dict[str, Any] = {
         "scheme": "okamoto-uchiyama",
-        "level": "toy",
+        "security_level": "toy",
         "deadline": 20.0,
         "categorical": {"shop": (1,)},
     }

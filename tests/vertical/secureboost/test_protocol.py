@@ -44,12 +44,12 @@ from tests.vertical.secureboost.cases import (
 @pytest.mark.slow(except_for=["two classes-settings0"])
 @pytest.mark.parametrize(("target", "settings"), [
     ("two classes", {}),
-    ("two classes", {"leaves": 4, "depth": 5, "scheme": None, "bins": 11}),
-    ("two classes", {"leaves": 4, "depth": 5, "top": 0.3, "other": 0.4}),
-    ("three classes", {"held_out": 0.3, "patience": 1, "rounds": 5}),
+    ("two classes", {"max_leaves": 4, "max_depth": 5, "scheme": None, "max_bins": 11}),
+    ("two classes", {"max_leaves": 4, "max_depth": 5, "top_rate": 0.3, "other_rate": 0.4}),
+    ("three classes", {"validation_fraction": 0.3, "patience": 1, "rounds": 5}),
     ("numbers", {"l2": 0.0}),
     ("three classes", {"scheme": "textbook-paillier"}),
-    ("numbers", {"scheme": "textbook-paillier", "top": 0.3, "other": 0.4}),
+    ("numbers", {"scheme": "textbook-paillier", "top_rate": 0.3, "other_rate": 0.4}),
 ])  # fmt: skip
 def test_trees_match_centralized_training(
     target: str, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch

@@ -40,9 +40,9 @@ def plan(activation: Literal["relu", "tanh"] = "relu", **settings: Any) -> hs.Pl
     config: dict[str, Any] = {
         "epochs": 2,
         "batch_size": 10,
-        "width": 3,
+        "embedding_dim": 3,
         "deadline": 20.0,
-        "hide_labels": "none",
+        "label_defense": "none",
         **settings,
     }
     bottom = MLP(hidden=(4,), loss="mse", activation=activation)

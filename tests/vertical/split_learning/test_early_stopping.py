@@ -100,7 +100,7 @@ def test_all_epochs_run_if_no_row_is_left_for_validation():
 
 @pytest.mark.slow
 def test_interruptions_and_reordering_keep_the_best_epoch():
-    noisy = plan(**STOPPING, hide_labels="max_norm", label_epsilon=2.0, bound=1.0, noise_multiplier=0.1)
+    noisy = plan(**STOPPING, label_defense="max_norm", label_epsilon=2.0, embedding_clip_norm=1.0, noise_multiplier=0.1)
     laws.survives_state_loss(noisy, data())
     laws.resumes_identically(noisy, data())
     laws.runs_over_a_network(plan(**STOPPING), data())

@@ -120,8 +120,10 @@ def test_later_inference_matches_test_accuracy(secure_sum: bool) -> None:
 
 @pytest.mark.slow
 def test_restart_resume_network_and_failure_conformance() -> None:
-    noisy = plan(hide_labels="max_norm", label_epsilon=2.0, bound=1.0, noise_multiplier=0.1, evaluate_every=1)
-    other = plan(hide_labels="marvell", label_auc=0.8, pipeline_depth=1, secure_sum=True, column_penalty=1.0)
+    noisy = plan(
+        label_defense="max_norm", label_epsilon=2.0, embedding_clip_norm=1.0, noise_multiplier=0.1, evaluate_every=1
+    )
+    other = plan(label_defense="marvell", label_auc=0.8, pipeline_depth=1, secure_sum=True, feature_dcor_weight=1.0)
     for variant in (noisy, other):
         laws.survives_state_loss(variant, data())
         laws.resumes_identically(variant, data())
@@ -209,9 +211,9 @@ def leak_auc(activation: Literal["relu", "tanh"] = "tanh", **settings: Any) -> t
 @pytest.mark.slow
 def test_gradients_leak_labels_unless_protected() -> None:
     assert min(leak_auc()) > 0.9
-    assert max(leak_auc(hide_labels="max_norm")) < 0.7
+    assert max(leak_auc(label_defense="max_norm")) < 0.7
     # With ReLU, the gradients of an entire class can be 0.
-    assert max(leak_auc("relu")) > 0.75 > 0.6 > max(leak_auc("relu", hide_labels="max_norm"))
+    assert max(leak_auc("relu")) > 0.75 > 0.6 > max(leak_auc("relu", label_defense="max_norm"))
     assert max(leak_auc(label_epsilon=0.5)) < 0.7
 
 
@@ -289,11 +291,11 @@ def test_invalid_settings_are_rejected() -> None:
         ({"noise_multiplier": 1.0}, "needs embedding_clip_norm"),
         ({"align": hs.vertical.PSI(output="guest")}, "align.output"),
         ({"label_epsilon": 0.0}, "above 0"),
-        ({"hide_labels": "marvell"}, "set both or neither"),
+        ({"label_defense": "marvell"}, "set both or neither"),
         ({"label_auc": 0.7}, "set both or neither"),
-        ({"hide_labels": "marvell", "label_auc": 0.5}, "above 0.5"),
-        ({"label_penalty": 1.0}, "also set label_defense"),
-        ({"label_penalty": 1.0, "hide_labels": "max_norm", "secure_sum": True}, "which secure_sum hides"),
+        ({"label_defense": "marvell", "label_auc": 0.5}, "above 0.5"),
+        ({"label_dcor_weight": 1.0}, "also set label_defense"),
+        ({"label_dcor_weight": 1.0, "label_defense": "max_norm", "secure_sum": True}, "which secure_sum hides"),
         ({"pipeline_depth": -1}, "SplitLearning.pipeline_depth"),
     ]
     for settings, pattern in rejected:

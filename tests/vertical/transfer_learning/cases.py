@@ -21,4 +21,4 @@ def tables(guest_end=GUEST_END, host_start=HOST_START, y=Y):
 
 
 def plan(**settings):
-    return hs.Plan(TransferLearning(**{"level": "toy", "deadline": 20.0, **settings}))
+    return hs.Plan(TransferLearning(**{"security_level": "toy", "deadline": 20.0, **settings}))

@@ -95,7 +95,7 @@ def test_rejects_unknown_test_issuer() -> None:
     ("settings", "reason"),
     [
         ({"platform": "sev-snp", "measurements": ("ab" * 48,)}, "also needs min_firmware"),
-        ({"platform": "sev-snp", "measurements": ("ab" * 48,), "least_firmware": {"snp": 1}}, "one version for each"),
+        ({"platform": "sev-snp", "measurements": ("ab" * 48,), "min_firmware": {"snp": 1}}, "one version for each"),
         ({"platform": "tdx", "measurements": ("ab" * 48,)}, "also needs registers"),
         ({"platform": "tdx", "measurements": ("ab",), "registers": {"1": ()}}, "96 hexadecimal digits"),
         ({"platform": "tdx", "measurements": ("ab" * 48,), "registers": {"4": ()}}, "numbered"),

@@ -39,7 +39,7 @@ quorum = 1.0
 name = "softmax"
 [[aggregation]]
 name = "clip"
-bound = 10.0
+clip_norm = 10.0
 [[aggregation]]
 name = "mean"
 """
@@ -81,7 +81,7 @@ def test_summary_round_trips_and_is_judged_like_plan() -> None:
         plan = load_plan(text)
         summary = msgspec.msgpack.decode(msgspec.msgpack.encode(summary_of(plan)), type=PlanSummary)
         assert summary == summary_of(plan)
-        policy = replace(ALLOWING, require=(Required("clip", max={"bound": 10.0}),))
+        policy = replace(ALLOWING, require_stages=(Required("clip", max={"clip_norm": 10.0}),))
         refusals = []
         for plan_or_summary in (plan, summary):
             try:
@@ -120,7 +120,7 @@ def test_per_party_learners_must_be_allowed() -> None:
     check(replace(policy, learners=("softmax", "mlp")), plan, request(plan))
 
 
-NODE_TOML = """log = "json"
+NODE_TOML = """log_format = "json"
 
 [data.hearts]
 source = "csv:hearts.csv"
@@ -132,7 +132,7 @@ learners = ["softmax"]
 
 # after the trial
 protocols = ["fedavg"]
-require = ["clip"]
+require_stages = ["clip"]
 min_parties = 4
 approval = "automatic"
 """
@@ -149,7 +149,7 @@ def test_refusal_cites_policy_line(tmp_path: Path) -> None:
 
 
 def test_refusal_does_not_leak_allowlists() -> None:
-    secret = replace(ALLOWING, submitters=("eve-secret",), data=("secret-study",), servers=("secret-host",))
+    secret = replace(ALLOWING, submitters=("eve-secret",), data=("secret-study",), aggregators=("secret-host",))
     plan = load_plan(PLAN)
     assert "secret" not in refusal(secret, plan)
     assert "secret" not in refusal(replace(secret, submitters=("ada",)), plan)
@@ -173,8 +173,8 @@ def test_digest_is_recomputed() -> None:
 
 def test_digest_allowlist() -> None:
     plan = load_plan(PLAN)
-    check(replace(ALLOWING, digests=(plan.digest,)), plan, request(plan))
-    message = refusal(replace(ALLOWING, digests=(plan.with_seed(4).digest,)), plan)
+    check(replace(ALLOWING, plan_digests=(plan.digest,)), plan, request(plan))
+    message = refusal(replace(ALLOWING, plan_digests=(plan.with_seed(4).digest,)), plan)
     assert "digests does not list" in message and plan.with_seed(4).digest[:16] not in message
 
 
@@ -206,13 +206,13 @@ def test_rejects_invalid_member_name(name: str) -> None:
 
 
 def test_missing_required_stage_is_refused() -> None:
-    bare = PLAN.replace('[[aggregation]]\nname = "clip"\nbound = 10.0\n', "")
+    bare = PLAN.replace('[[aggregation]]\nname = "clip"\nclip_norm = 10.0\n', "")
     assert "requires the stage clip, which" in refusal(ALLOWING, load_plan(bare))
 
 
 @pytest.mark.parametrize(("bound", "allowed"), [(0.5, True), (10.0, True), (10.1, False), (1e300, False)])
 def test_stage_outside_required_bound_is_refused(bound: float, allowed: bool) -> None:
-    policy = replace(ALLOWING, require=(Required("clip", max={"bound": 10.0}),))
+    policy = replace(ALLOWING, require_stages=(Required("clip", max={"clip_norm": 10.0}),))
     plan = load_plan(PLAN.replace("10.0", str(bound)))
     if allowed:
         check(policy, plan, request(plan))
@@ -222,13 +222,13 @@ def test_stage_outside_required_bound_is_refused(bound: float, allowed: bool) ->
 
 def test_bound_on_missing_setting_refuses() -> None:
     assert "strength of at least" in refusal(
-        replace(ALLOWING, require=(Required("clip", {"strength": 1.0}),)), load_plan(PLAN)
+        replace(ALLOWING, require_stages=(Required("clip", {"strength": 1.0}),)), load_plan(PLAN)
     )
 
 
 def test_forbidden_stage_is_refused() -> None:
     assert '= ["clip"] does not allow the stage clip' in refusal(
-        replace(ALLOWING, require=(), forbid=("clip",)), load_plan(PLAN)
+        replace(ALLOWING, require_stages=(), forbid_stages=("clip",)), load_plan(PLAN)
     )
 
 
@@ -236,7 +236,7 @@ def test_gossip_has_no_stages_and_aggregates_one_peer() -> None:
     plan = Plan(hs.decentralized.DecentralizedSGD(rounds=3), load_plan(PLAN).learner)
     policy = replace(ALLOWING, protocols=("d_psgd",))
     assert "d_psgd uses no aggregation" in refusal(policy, plan, server="")
-    policy = replace(policy, require=())
+    policy = replace(policy, require_stages=())
     assert "does not allow an aggregate of 1" in refusal(policy, plan, server="")
     check(replace(policy, min_parties=1), plan, request(plan, server=""))
 
@@ -252,7 +252,7 @@ def test_min_parties_applies_to_groups() -> None:
 
 
 def test_small_intersection_is_refused() -> None:
-    policy = replace(ALLOWING, protocols=("align", "secureboost"), require=(), min_intersection=100)
+    policy = replace(ALLOWING, protocols=("psi", "secureboost"), require_stages=(), min_intersection=100)
     few, enough = hs.vertical.PSI(min_intersection=99), hs.vertical.PSI(min_intersection=100)
     assert "min_intersection = 100 does not allow an intersection of 99" in refusal(policy, Plan(few), server="")
     assert "intersection of 99 rows" in refusal(policy, Plan(hs.vertical.SecureBoost(align=few)), server="")
@@ -268,15 +268,15 @@ def test_psi_protocols_declare_min_intersection() -> None:
 
 def test_request_names_server_only_if_protocol_has_one() -> None:
     plan = Plan(hs.decentralized.DecentralizedSGD(rounds=3), load_plan(PLAN).learner)
-    gossip = replace(ALLOWING, protocols=("d_psgd",), require=(), servers=("*",))
+    gossip = replace(ALLOWING, protocols=("d_psgd",), require_stages=(), aggregators=("*",))
     assert "has no server" in refusal(gossip, plan, server="hub")
     assert "aggregators" in refusal(ALLOWING, load_plan(PLAN), server="")
 
 
 def test_allowed_party_may_host_server() -> None:
     plan = load_plan(PLAN)
-    check(replace(ALLOWING, servers=("hospital-a",)), plan, request(plan, server="hospital-a"))
-    assert "aggregators" in refusal(replace(ALLOWING, servers=("hospital-a",)), plan)
+    check(replace(ALLOWING, aggregators=("hospital-a",)), plan, request(plan, server="hospital-a"))
+    assert "aggregators" in refusal(replace(ALLOWING, aggregators=("hospital-a",)), plan)
 
 
 @pytest.mark.parametrize(
@@ -341,14 +341,14 @@ def test_unbounded_protocol_is_refused() -> None:
             return Terms(rounds=None, timeout=None)
 
     plan = Plan(Quiet(), load_plan(PLAN).learner)
-    policy = replace(ALLOWING, protocols=("*",), require=())
+    policy = replace(ALLOWING, protocols=("*",), require_stages=())
     assert "unlimited number of rounds" in refusal(policy, plan)
     assert "unlimited number of seconds" in refusal(replace(policy, max_rounds=0), plan)
 
 
 @pytest.mark.parametrize("allowed", [(), ("hospital.models:*",), ("os.path:*",), ("os:abort_",), ("o:*",)])
 def test_unlisted_code_is_refused(allowed: tuple[str, ...]) -> None:
-    policy = replace(ALLOWING, learners=("*",), code=allowed)
+    policy = replace(ALLOWING, learners=("*",), allowed_imports=allowed)
     assert "[policy] allowed_imports" in refusal(policy, load_plan(CODE)) and "'os:abort'" in refusal(
         policy, load_plan(CODE)
     )
@@ -376,7 +376,7 @@ def test_code_references_are_found_in_nested_settings() -> None:
 @pytest.mark.parametrize("allowed", ["hospital.models:Net", "hospital.models:*", "*"])
 def test_listed_code_passes(allowed: str) -> None:
     plan = load_plan(CODE.replace("os:abort", "hospital.models:Net"))
-    check(replace(ALLOWING, learners=("torch",), code=(allowed,)), plan, request(plan))
+    check(replace(ALLOWING, learners=("torch",), allowed_imports=(allowed,)), plan, request(plan))
 
 
 @pytest.mark.parametrize("name", ["os", "os:", ":x", "os:a.b", "*:x", "os.*", "os:a b", ""])
@@ -438,8 +438,8 @@ def test_max_epsilon_requires_plan_budget_within_limit() -> None:
         learners=st.sampled_from([(), ("softmax",), ("*",)]),
         submitters=st.sampled_from([(), ("ada",), ("bob",)]),
         data=st.sampled_from([(), ("hearts",), ("lungs",)]),
-        servers=st.sampled_from([(), ("hub",), ("hospital-a",)]),
-        forbid=st.sampled_from([(), ("clip",)]),
+        aggregators=st.sampled_from([(), ("hub",), ("hospital-a",)]),
+        forbid_stages=st.sampled_from([(), ("clip",)]),
         min_parties=st.integers(1, 6),
         max_rounds=st.integers(0, 9),
     )
@@ -451,8 +451,8 @@ def test_run_passes_iff_every_setting_allows_it(policy: Policy) -> None:
         and bool({"softmax", "*"} & set(policy.learners))
         and "ada" in policy.submitters
         and "hearts" in policy.data
-        and "hub" in policy.servers
-        and "clip" not in policy.forbid
+        and "hub" in policy.aggregators
+        and "clip" not in policy.forbid_stages
         and policy.min_parties <= 4
         and (policy.max_rounds == 0 or policy.max_rounds >= 5)
     )

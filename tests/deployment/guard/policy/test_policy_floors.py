@@ -128,9 +128,11 @@ def test_reason_codes_need_the_consent_of_each_host_that_shares_them(kind):
 
 
 def test_published_only_names_the_settings_that_comply():
-    refusal = judge(hs.Plan(SecureBoost()), published_only=True)
+    refusal = judge(hs.Plan(SecureBoost()), published_constructions_only=True)
     assert 'scheme = "textbook-paillier"' in refusal and 'method = "ecdh"' in refusal
-    assert not judge(hs.Plan(SecureBoost(scheme="textbook-paillier", align=PSI(method="ecdh"))), published_only=True)
+    assert not judge(
+        hs.Plan(SecureBoost(scheme="textbook-paillier", align=PSI(method="ecdh"))), published_constructions_only=True
+    )
 
 
 @pytest.mark.parametrize(
@@ -138,20 +140,20 @@ def test_published_only_names_the_settings_that_comply():
 )
 def test_published_only_requires_full_length_paillier_randomizers(kind):
     short = kind(scheme="paillier", align=PSI(method="ecdh"))
-    assert "Paillier with short exponents" in judge(hs.Plan(short), published_only=True)
-    assert not judge(hs.Plan(short, published_constructions_only=True), published_only=True)
+    assert "Paillier with short exponents" in judge(hs.Plan(short), published_constructions_only=True)
+    assert not judge(hs.Plan(short, published_constructions_only=True), published_constructions_only=True)
 
 
 def test_published_only_counts_the_parties_that_a_server_could_put_in_a_roster():
-    assert not judge(fedavg(aggregation=hs.secure_sum()), 100, published_only=True)
-    assert "complete_graph = true" in judge(fedavg(aggregation=hs.secure_sum()), 101, published_only=True)
-    assert not judge(fedavg(aggregation=hs.secure_sum(complete_graph=True)), 101, published_only=True)
+    assert not judge(fedavg(aggregation=hs.secure_sum()), 100, published_constructions_only=True)
+    assert "complete_graph = true" in judge(fedavg(aggregation=hs.secure_sum()), 101, published_constructions_only=True)
+    assert not judge(fedavg(aggregation=hs.secure_sum(complete_graph=True)), 101, published_constructions_only=True)
 
 
 def test_summary_stored_by_earlier_release_fails_only_raised_floors():
     summary = msgspec.structs.replace(summary_of(fedavg()), safeguards=None)
     assert not judge(summary)
-    assert "submit the run again" in judge(summary, published_only=True)
+    assert "submit the run again" in judge(summary, published_constructions_only=True)
 
 
 @pytest.mark.parametrize(
@@ -238,7 +240,7 @@ def test_max_label_epsilon_covers_the_metrics_of_a_prediction_run():
 def test_forbid_covers_the_rule_inside_secure_groups():
     groups = hs.secure_groups(hs.trimmed_mean(1), 5)
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=60, quorum=0.9), Softmax(), hs.clip(1.0) | groups)
-    assert "does not allow the stage trimmed_mean" in judge(plan, 60, forbid=("trimmed_mean",))
+    assert "does not allow the stage trimmed_mean" in judge(plan, 60, forbid_stages=("trimmed_mean",))
 
 
 def test_max_epsilon_credits_no_noise_that_a_distrusted_hub_controls():

@@ -99,10 +99,10 @@ def test_refusal_cites_the_line_that_applies_and_names_no_other_submitter():
 
 def test_every_setting_of_a_rule_overrides_the_policy_and_keeps_the_budgets():
     values = {
-        "submitters": ("ada",), "data": ("hearts",), "protocols": ("psi",), "learners": ("mlp",), "code": ("a:b",),
-        "servers": ("lab",), "require": (), "forbid": ("mean",), "digests": ("0" * 64,), "min_parties": 3, "min_rows": 9,
+        "submitters": ("ada",), "data": ("hearts",), "protocols": ("psi",), "learners": ("mlp",), "allowed_imports": ("a:b",),
+        "aggregators": ("lab",), "require_stages": (), "forbid_stages": ("mean",), "plan_digests": ("0" * 64,), "min_parties": 3, "min_rows": 9,
         "min_intersection": 7, "min_quorum": 0.5, "min_batch_size": 4, "min_key_level": "128-bit", "max_rounds": 0,
-        "max_deadline": 5.0, "published_only": False, "approval": "automatic", "approvers": {},
+        "max_deadline": 5.0, "published_constructions_only": False, "approval": "automatic", "approvers": {},
         "allowed_models": ("hf:*",), "disclosure": DisclosureRules(scope="site"), "release": "manual",
         "expressions": "none", "per_site_output": True, "share_reasons": True, "allow_evaluation": True,
         "allow_checkpoints": True, "allow_vertical_models": True, "allow_okamoto_uchiyama": True,
@@ -121,7 +121,7 @@ def test_every_setting_of_a_rule_overrides_the_policy_and_keeps_the_budgets():
         ('submitters = ["bob"]', "needs the setting 'data'"),
         ('submitters = ["Bob"]\ndata = ["*"]', "line 16: .*'Bob', which is not a valid name"),
         ('submitters = ["bob"]\ndata = ["*"]\nmin_parties = 0', "line 18: .*min_parties must be at least 1"),
-        ('submitters = ["bob"]\ndata = ["*"]\nrequire = ["clap"]', "line 18: .*no stage is named 'clap'"),
+        ('submitters = ["bob"]\ndata = ["*"]\nrequire_stages = ["clap"]', "line 18: .*no stage is named 'clap'"),
         ('submitters = ["bob"]\ndata = ["*"]\nmax_epsilon = { hearts = 9 }', "line 18: .*max_epsilon.*all submitters"),
     ],
 )
@@ -155,7 +155,7 @@ def test_empty_learners_are_reported_only_if_the_protocol_needs_one(name):
     assert find_empty_allowlists(policy) == (["learners"] if needs_learner else [])
 
 
-@pytest.mark.parametrize(("protocol", "empty"), [("fedavg", ["aggregators"]), ("d_psgd", []), ("align", []), ("*", [])])
+@pytest.mark.parametrize(("protocol", "empty"), [("fedavg", ["aggregators"]), ("d_psgd", []), ("psi", []), ("*", [])])
 def test_empty_aggregators_are_reported_only_if_every_run_has_a_server(protocol, empty):
     policy = Policy(submitters=("ada",), data=("hearts",), protocols=(protocol,), learners=("*",), aggregators=())
 

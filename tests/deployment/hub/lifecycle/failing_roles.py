@@ -16,7 +16,7 @@ from tests.deployment.federation import PLAN, federation, iris
 
 PATIENCE = 60.0
 """Far below the plans' deadline of 600 s."""
-SECURE = '[[aggregation]]\nname = "clip"\nbound = 1.0\n[[aggregation]]\nname = "{}"\n'
+SECURE = '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[[aggregation]]\nname = "{}"\n'
 SYNCHRONOUS = PLAN.format(name="fedavg").replace("rounds = 3", "rounds = 50")
 ALL_NEEDED = SYNCHRONOUS.replace("cohort = 4", "cohort = 4\nquorum = 1.0")
 EDGES = PLAN.format(name="hierarchical").replace("cohort = 4", "edges = 2\ncohort = 2\nedge_quorum = 0.5")
@@ -30,7 +30,7 @@ CASES = {  # the plan, the nodes of its roles, the party that fails, and its nod
     "guest": ('[protocol]\nname = "secureboost"', VERTICAL, "guest", "node-0"),
     "host": ('[protocol]\nname = "secureboost"', VERTICAL, "node-2", "node-2"),
     "dealer": ('[protocol]\nname = "mpc_regression"', {**VERTICAL, "dealer": ("node-3",)}, "dealer", "node-3"),
-    "arbiter": ('[protocol]\nname = "vertical_regression"\nlevel = "toy"', {**VERTICAL, "coordinator": ("node-3",)}, "coordinator", "node-3"),
+    "arbiter": ('[protocol]\nname = "vertical_regression"\nsecurity_level = "toy"', {**VERTICAL, "coordinator": ("node-3",)}, "coordinator", "node-3"),
 }  # fmt: skip
 
 

@@ -16,18 +16,18 @@ slow = pytest.mark.slow
 PATIENCE = 60.0
 SHORT_GRACE = HubSettings(limits=HubLimits(offline_timeout=0.05))
 FEDAVG = PLAN.format(name="fedavg")
-CLIP = '[[aggregation]]\nname = "clip"\nbound = 1.0\n'
+CLIP = '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n'
 SECAGG = f'{FEDAVG}{CLIP}[[aggregation]]\nname = "secure_sum"\n'
 PLANS = {
     "fedavg": FEDAVG,
     "secagg": SECAGG,
     "encrypted_sum": SECAGG.replace("secure_sum", "encrypted_sum"),
     "median": f'{FEDAVG}[[aggregation]]\nname = "median"\n',
-    "fedbuff": PLAN.format(name="fedbuff").replace("cohort = 4", "concurrency = 4\nbuffer = 4"),
+    "fedbuff": PLAN.format(name="fedbuff").replace("cohort = 4", "concurrency = 4\nbuffer_size = 4"),
     "cyclic": PLAN.format(name="cyclic").replace("cohort = 4", "").replace("rounds = 3", "rounds = 8"),
     "hierarchical": PLAN.format(name="hierarchical").replace("cohort = 4", "edges = 2\ncohort = 2"),
     "cross_site": PLAN.format(name="cross_site").replace("rounds = 3\ncohort = 4", "quorum = 0.5"),
-    "boosting": 'protocol = { name = "boosting", rounds = 2, quorum = 0.5, shown = true }\nlearner = { name = "boosted_trees", depth = 2 }',
+    "boosting": 'protocol = { name = "boosting", rounds = 2, quorum = 0.5, reveal_histograms = true }\nlearner = { name = "boosted_trees", max_depth = 2 }',
     **{name: PLAN.format(name=name).replace("cohort = 4", "") for name in ("d_psgd", "push_sum", "gosgd")},
 }
 
