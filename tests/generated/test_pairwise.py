@@ -15,7 +15,6 @@ import pytest
 
 import hansa as hs
 from hansa.artifacts.saved_run import read_run
-from hansa.config import registry
 from hansa.core.pipeline import stages
 from hansa.core.privacy.events import Mechanism
 from hansa.errors import ConfigError, DataError

@@ -164,7 +164,7 @@ def _write_metrics(
 def _read_stopping_metric(plan: Described) -> str:
     """Return the metric that may end a run early, from the plan's text, since the hub's process imports no protocol."""
     rule = tables_of(plan.plan).get("protocol", {}).get("stop")
-    if isinstance(rule, dict) and (rule.get("patience") or "target" in rule):
+    if isinstance(rule, dict) and (rule.get("patience") or rule.get("target") is not None):
         return str(rule.get("metric", "test_accuracy"))
     return ""
 

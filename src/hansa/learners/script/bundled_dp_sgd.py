@@ -1,7 +1,6 @@
 """The DP-SGD of a ``Torch`` learner in a code bundle, as its ``[learner]`` table describes it.
 
-A hub or node must account for the training without importing the bundle, and may lack PyTorch. The tables here have the
-canonical spelling, in which ``dp_sgd`` is ``private``.
+A hub or node must account for the training without importing the bundle, and may lack PyTorch.
 """
 
 from __future__ import annotations
