@@ -1,9 +1,10 @@
-"""Federations on 127.0.0.1 whose hub, nodes and commands come from different releases."""
+"""Federations on 127.0.0.1 whose hub, nodes and commands run as processes, of today's release or of an earlier one."""
 
 import contextlib
 import io
 import json
 import os
+import re
 import subprocess
 import sys
 import tarfile
@@ -13,10 +14,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
 
-import hansa
-from hansa.data import Dirichlet
 from hansa.deployment import client
 from hansa.deployment.wire import api
 from tests.releases.harness import ROOT, SOURCE, TIMEOUT, wait_for, wait_or_kill, write_text
@@ -41,24 +39,6 @@ learners = ["*"]
 servers = ["*"]
 least_parties = 1
 """
-
-LEARNER = """[learner]
-name = "softmax"
-batch_size = 8
-optimizer = { name = "sgd", learning_rate = 0.1 }
-"""
-SECURE_SUM = """[[aggregation]]
-name = "clip"
-bound = 5.0
-[[aggregation]]
-name = "secure_sum"
-"""
-
-
-def make_fedavg(rounds=3, cohort=4, aggregation=""):
-    """Return the text of a plan in which each round needs its whole cohort."""
-    protocol = f'[protocol]\nname = "fedavg"\nrounds = {rounds}\ncohort = {cohort}\nquorum = 1.0\n'
-    return f"seed = 7\n{protocol}{LEARNER}{aggregation}"
 
 
 @dataclass(frozen=True)
@@ -193,13 +173,13 @@ class Federation(contextlib.AbstractContextManager):
         self._set_hub_address(ready_file.read_text(encoding="ascii").strip())
 
     def join(self, release, name, kind="node"):
-        """Invite a member, and join with a release."""
-        operator = client.credentials_at(self.folder / "hub")
-        token = client.ask(operator, api.Invite(name, kind), api.Invited).token
-        if release == CURRENT:
-            client.join(self.folder / name, token)  # saves a process
+        """Invite a member, and join with the hub's release."""
+        if release == CURRENT:  # this saves two processes
+            operator = client.credentials_at(self.folder / "hub")
+            client.join(self.folder / name, client.ask(operator, api.Invite(name, kind), api.Invited).token)
         else:
-            self.output(release, name, "join", token)
+            invitation = self.output(release, "hub", "invite", name, "--as", kind)
+            self.output(release, name, "join", re.search(r"hansa1-\S+", invitation)[0])
 
         if kind == "node":
             # Messages between north and a neighbour take a direct stream; the hub relays all others.
@@ -247,28 +227,3 @@ class Federation(contextlib.AbstractContextManager):
             return view if has_ended or (view.round or 0) >= round else None
 
         return wait_for(get_if_reached)
-
-    def simulate(self, plan, parties=NODES):
-        """Return the simulation of a plan on the data of these nodes."""
-        write_text(self.folder / "simulated.toml", plan)
-        table = hansa.data.load(f"csv:{self.folder / 'rows.csv'}?target=ill")
-        data = table.partition(Dirichlet(5.0), parties=len(NODES), seed=3, test=0.2)
-        data.names = NODES
-        if parties != NODES:
-            examples = {name: data.shard(NODES.index(name)).train for name in parties}
-            data = hansa.data.from_parties({name: (train.x, train.y) for name, train in examples.items()}, test=0.0)
-        return hansa.simulate(hansa.Plan.load(self.folder / "simulated.toml"), data).raise_if_failed()
-
-    def assert_fetched_model(self, release, home, run, expected):
-        """Check that a run completes, and that a member fetches the expected model."""
-        view = self.wait_for_run(run)
-        assert view.status == "completed", view.cause
-
-        folder = self.folder / f"{run}-{home}"
-        self.output(release, home, "fetch", run, "--out", folder)
-        tensors = load_file(folder / "model.safetensors")
-        assert set(tensors) == set(expected.layout.names)
-
-        flat = np.concatenate([tensors[name].ravel() for name in expected.layout.names])
-        # The simulator trains a cohort in one batch, which may change the last bit.
-        np.testing.assert_allclose(flat, expected.flat, rtol=1e-5, atol=1e-6)

@@ -1,15 +1,25 @@
-"""A released tag keeps its encoding; a class may only gain a field whose default is omitted."""
+"""A released tag keeps its encoding for as long as it exists, because homes and checkpoints hold its frames."""
 
 import msgspec
 import pytest
 
-from hansa.core.message import Message, decode, encode, wire_size
+from hansa.core.message import Message, decode, encode, fields_of, wire_size
 from hansa.deployment.wire.api import Fetch
 from hansa.errors import MalformedMessage
+from hansa.migrations.home.control_messages import read_offer, read_start
 from tests.releases.harness import HERE, read_json
 from tests.releases.record_frames import find_classes
 
 RECORDED = {file.stem: read_json(file) for file in (HERE / "frames").glob("*.json")}
+HANDSHAKE = {"hansa.link.hello/1", "hansa.api.greet/1", "hansa.api.greeting/1"}
+"""The tags by which any two releases tell each other's version."""
+EXEMPT = {
+    # These pass only between a node and a command of the same version, and are never stored.
+    "hansa.control.list-asked/1",
+    "hansa.control.asked-list/3",
+    "hansa.control.standing-list/1",
+    "hansa.compound-checkpoint/1",  # hansa.migrations.protocol_messages converts it
+}
 
 
 class Released(Message, frozen=True):
@@ -57,7 +67,21 @@ def find_changed(frames, classes):
 
 @pytest.mark.parametrize("version", RECORDED)
 def test_released_tags_keep_their_encoding(version):
-    assert find_changed(RECORDED[version], find_classes()) == set()
+    classes = find_classes()
+    current_tags = (classes.keys() - EXEMPT) | HANDSHAKE
+    assert find_changed(RECORDED[version], classes) & current_tags == set()
+
+
+@pytest.mark.parametrize("version", RECORDED)
+def test_stored_offers_and_starts_keep_their_fields(version):
+    for prefix, read in (("hansa.control.offer", read_offer), ("hansa.control.start", read_start)):
+        samples = [each for tag in RECORDED[version] if tag.startswith(prefix) for each in RECORDED[version][tag]]
+        assert samples
+
+        for frame in map(bytes.fromhex, samples):
+            stored = fields_of(frame)
+            stored.pop("protocol", None)
+            assert stored.items() <= fields_of(encode(read(frame))).items()
 
 
 @pytest.mark.parametrize("kind", [SendsDefault, OmitsAllDefaults, Reordered, Retyped])

@@ -1,8 +1,7 @@
 """The calendar of the soak, and its criteria.
 
-The upgrade from 0.4.0 precedes the 1,000 runs. If the first hundred ran on the older release, a gain between the releases
-could hide a cost that grows with the history. The first and the last hundred have the same mix, the same four sites and one
-change of data each. Two of these sites never restart in between, so that a leak would show.
+The first and the last hundred of the 1,000 runs have the same mix, the same four sites and one change of data each. Two of
+these sites never restart in between, so that a leak would show.
 """
 
 from __future__ import annotations
@@ -16,17 +15,15 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import pytest
-
 import hansa as hs
 from bench.deployment.soak import incidents
 from bench.deployment.soak.consortium import BATCH, RETENTION, Consortium
 from bench.deployment.soak.leftovers import list_leftovers, make_future_release, measure_used_bytes
 from bench.deployment.soak.workload import MIX
-from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
+from bench.figure import Disagreement, Figure, Figures, Size
 from bench.memory import list_process_tree, read_cpu_time, read_memory_share, require_proc
 from tests.releases.harness import Broken, wait_for
-from tests.releases.live import CURRENT, NODES, extract_release
+from tests.releases.live import CURRENT, NODES
 
 MAX_GROWTH: Final = 1.2
 _MACHINES: Final = ("hub", *NODES)
@@ -44,13 +41,14 @@ def measure(size: Size) -> Iterator[Figure]:
 
     Raises:
         Disagreement: a run is lost or wrong, a member is locked out, a cost has grown, or retention has left something.
-        Unavailable: the git history lacks release 0.4.0.
     """
     require_proc()
     folder = Path(tempfile.mkdtemp(prefix="hansa-soak-"))
     with Consortium(folder) as consortium:
         consortium.show(f"the homes and logs are in {folder}, and stay there if anything fails")
-        _found_and_upgrade(consortium)
+        consortium.found(CURRENT, NODES)
+        consortium.adopt_current_edition()
+        consortium.run_mix(NODES)  # the first period must not pay for cold caches
         first, last = _Year(consortium, runs=size.of(1000, 100)).run()
 
         growth = compare_costs(first, last)
@@ -75,21 +73,6 @@ def compare_costs(first: Cost, last: Cost) -> Figures:
         figures.append(Figure(f"deployment/soak/{name}", after.total(), unit, "first 100", before.total()))
         figures.append(Figure(f"deployment/soak/{name}/worst", after[worst], unit, "first 100", before[worst]))
     return figures
-
-
-def _found_and_upgrade(consortium: Consortium) -> None:
-    """Found the consortium on 0.4.0, and upgrade all machines together."""
-    try:
-        release = extract_release("0.4.0")
-    except pytest.skip.Exception as reason:
-        raise Unavailable(str(reason)) from None
-
-    consortium.found(release, NODES)
-    consortium.run_mix(NODES)
-    consortium.stop(*_MACHINES)
-    for machine in _MACHINES:
-        consortium.restart(machine, CURRENT)
-    consortium.adopt_current_edition()
 
 
 class _Year:

@@ -98,10 +98,6 @@ class Answer(Message, frozen=True, omit_defaults=True):
         """Return the answer with further remarks."""
         return structs.replace(self, remarks=[*self.sentences, *remarks] or UNSET)
 
-    def to_released_form(self) -> Answer:
-        """Return the answer as Hansa 0.3.0 can decode it."""
-        return structs.replace(self, accounting=UNSET, kind="", tables={}, fit=UNSET)
-
     def get_texts(self, column: str) -> list[str]:
         """Return a column's entries in ``texts``; they are empty where the number is the whole value."""
         if self.texts and self.texts.get(column):

@@ -22,9 +22,8 @@ from hansa.core.params import Params
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 
-Kind: TypeAlias = Literal["took", "woke", "expired", "computed", "signed"]
-"""The kind of a logged result: a received message, the end of a sleep, a timeout, a computed value or, in a
-journal of release 0.2.0, a signature."""
+Kind: TypeAlias = Literal["took", "woke", "expired", "computed"]
+"""The kind of a logged result: a received message, the end of a sleep, a timeout or a computed value."""
 
 
 class Recorded(Protocol):

@@ -159,7 +159,7 @@ def _make_self_contained(credentials: Credentials, folder: Path) -> list[Path]:
         signature = saved.signature
         if signature.digest and not signature.recipe:
             signature = _complete_signature(saved, client.list_nodes(credentials))
-    except HansaError:  # an older hub, or a member who may not list the data
+    except HansaError:  # a member who may not list the data
         return []
 
     if not signature.recipe and not signature.preparation:

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from hashlib import blake2b, sha256
+from hashlib import sha256
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from hansa.core.message import Message, decode, encode
+from hansa.core.message import Message, decode
 from hansa.core.party import Party
 from hansa.core.tensor import Array, Tensor
 from hansa.deployment.identity.keys import SealingKeys
 from hansa.deployment.identity.signed_statements import sign_statement, verify_statement
-from hansa.deployment.wire.worker_messages import Ended, Kept, Sent, Setup, Sign, Step, Stepped, Unusable
+from hansa.deployment.wire.worker_messages import Ended, Kept, Sent, Setup, Sign, Stepped, Unusable
 from hansa.errors import IdentityError
 from tests.deployment.worker.party_harness import Ask, Harness, Part, Program, State
 
@@ -127,8 +127,7 @@ def test_value_is_journaled_as_computed_even_if_the_program_modifies_it(tmp_path
 KEYS = SealingKeys.make()
 
 
-@pytest.mark.parametrize("from_release_0_2", [False, True])
-def test_signature_is_the_same_after_recovery_and_verifies(from_release_0_2: bool, tmp_path: Path) -> None:
+def test_signature_is_the_same_after_recovery_and_verifies(tmp_path: Path) -> None:
     seen: list[bytes] = []
 
     async def program(me: Party) -> None:
@@ -158,8 +157,6 @@ def test_signature_is_the_same_after_recovery_and_verifies(from_release_0_2: boo
     first = Harness(tmp_path, program, first=setup, max_reports=4)
     first.give(Ask())
     asyncio.run(run_with_signer(first, Stepped))
-    if from_release_0_2:
-        first.journal.steps.insert(0, Step("signed", 0.0, signature=seen[0]))
     recovered = Harness(tmp_path, program, first=setup, journal=first.journal)
     asyncio.run(run_with_signer(recovered, Ended))
     assert not recovered.reports_of(Unusable) and len(seen) == 2 and len(set(seen)) == 1
@@ -173,10 +170,9 @@ def test_signature_is_bound_to_run_and_party(run: str, party: str) -> None:
     verify_statement(KEYS.public.sign, run, party, "roster", b"data", signature)
 
 
-@pytest.mark.parametrize("from_release_0_2", [False, True])
 @pytest.mark.parametrize("changed", [False, True])
 @pytest.mark.parametrize("size", [SMALL, LARGE])
-def test_replay_detects_a_changed_message(size: int, changed: bool, from_release_0_2: bool, tmp_path: Path) -> None:
+def test_replay_detects_a_changed_message(size: int, changed: bool, tmp_path: Path) -> None:
     values = np.ones(size)
 
     async def program(me: Party) -> None:
@@ -185,9 +181,6 @@ def test_replay_detects_a_changed_message(size: int, changed: bool, from_release
 
     first = Harness(tmp_path, program)
     asyncio.run(first.until(Sent))
-    if from_release_0_2:
-        digest = blake2b(encode(Part(1, Tensor(values.copy()))), digest_size=16).digest()
-        first.journal.trail = blake2b(b"you\0" + digest, digest_size=16).digest()
     if changed:
         values[size // 2] = np.nextafter(1.0, 2.0)
     recovered = Harness(tmp_path, program, journal=first.journal)

@@ -34,9 +34,7 @@ _RESULT_FILES = {
     "result-*": "result",
 }
 """The label of each kind of result, by the pattern of its file name."""
-_UNKNOWN_LOCATION = (
-    "no result was fetched, and a hub of release 0.2.0 does not record where it is: try hansa fetch on each node"
-)
+_UNKNOWN_LOCATION = "no result was fetched, and the hub has no record of where it is: try hansa fetch on each node"
 Run = Annotated[str, typer.Argument(metavar="RUN", help="A run ID, a unique prefix of it, or a unique name.")]
 
 

@@ -185,7 +185,7 @@ class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
         definitions: None if the plan has none, or no party on this node owns data.
         min_rows: the threshold of the policy for this run; 0 if unknown.
         requires_release: whether the result waits until this node's owner releases it.
-        risks: unset for a node or a command of 0.4.0.
+        risks: what the review needs to judge the remaining risk.
         differs_from_model: whether a model is on either side of one of the differences in ``budget``.
         is_model_compared: whether the node has compared the rows of the run's model with those of the related run.
     """

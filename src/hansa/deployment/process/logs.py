@@ -91,8 +91,8 @@ class Log:
     >>> import sys
     >>> log = Log("hub").bind(run="r1")
     >>> with write_logs(stream=sys.stdout, clock=lambda: 0.0):
-    ...     log.info("node connected", peer="hospital-a", version="0.1.0")
-    1970-01-01T00:00:00.000Z info    hub: node connected run=r1 peer=hospital-a version=0.1.0
+    ...     log.info("node connected", peer="hospital-a", version="1.2.3")
+    1970-01-01T00:00:00.000Z info    hub: node connected run=r1 peer=hospital-a version=1.2.3
     """
 
     name: str

@@ -109,7 +109,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
 
     @property
     def _class_count(self) -> int:
-        """``classes``, without the largest token or mask value that a node of 0.2.0 reports."""
+        """``classes``, without the largest token or mask value that a stored shape may hold."""
         return min(self.classes, 1) if math.prod(self.targets) > 1 else self.classes
 
     @property

@@ -44,9 +44,7 @@ def wrap_message(result: object, role: Role) -> Result:
     """
     answer = describe_answer(result)
     if answer and isinstance(result, Message):
-        # A member with 0.3.0 restores the answer from "frame", and would reject a field that it does not know.
-        released_form = getattr(result, "to_released_form", lambda: result)()
-        answer["frame"] = b64encode(encode(released_form)).decode()
+        answer["frame"] = b64encode(encode(result)).decode()
     if not answer and not role.owns_data and isinstance(result, Tabular):
         answer = {"csv": to_csv(result)}
 

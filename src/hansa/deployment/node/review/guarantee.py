@@ -131,7 +131,7 @@ def _summarize(statement: Statement, contributor: str) -> tuple[str, Tone]:
         caution = " That is very weak." if rating.warnings else ""
         return f"Differential privacy: {claims}.{caution}", "open"
 
-    if not statement.denies_dp:  # a protocol's own promise, or a node of 0.2.0
+    if not statement.denies_dp:  # a protocol's own promise
         return as_sentence(statement.own_guarantee.removeprefix("that of the threat model, and ")), ""
 
     no_dp = "This run has no differential privacy: the result can reveal information about individual records."

@@ -31,7 +31,7 @@ _SUMMARIZED: Final = ("who", "data", "definitions", "leaves", "audience", "guara
 """The sections that the overview sums up. Any other one is a warning as a whole."""
 _SUBJECTS: Final = {"server": THE_SERVER, "guest": THE_GUEST, "host": EACH_HOST, "dealer": "the dealer"}
 _NOT_RECORDED: Final = (
-    "an earlier release examined this request and did not record what it reveals, so assume that whoever receives a"
+    "the node has no record of what this request reveals, so assume that whoever receives a"
     " message can read individual people's records"
 )
 
@@ -40,7 +40,7 @@ def split_review(request: PendingRun) -> tuple[list[Section], list[Section]]:
     """Return the sections of a request's first screen, and those that are folded."""
     statement = request.statement
     facts = request.facts
-    if statement is None or facts is None:  # the node still runs 0.2.0, and knows too little for a summary
+    if statement is None or facts is None:  # the node knows too little for a summary
         return review_run(request), []
 
     sections = {section.key: section for section in review_run(request)}

@@ -300,9 +300,11 @@ def _describe_output_per_site(facts: RunFacts) -> Item:
 
 
 def _describe_without_facts(request: PendingRun, statement: Statement | None) -> list[Section]:
-    """Describe a request of a node that still runs 0.2.0, and so knows only the plan's roles."""
+    """Describe a request whose stored description lacks a privacy statement, or for which there is none."""
     restart = Item(
-        "Incomplete", "Restart the node to see the columns, the receivers by name and the digest.", tone="open"
+        "Incomplete",
+        "Have the plan submitted again to see the columns, the receivers by name and the digest.",
+        tone="open",
     )
     sections = [Section("data", "Which data", f"This node's dataset '{unmistakable(request.data)}'.", (restart,))]
     if statement is not None:

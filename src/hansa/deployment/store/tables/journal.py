@@ -144,7 +144,7 @@ class Journal:
             "SELECT live, since, sent, time, secret, trail FROM programs WHERE run = ? AND party = ?", run, party
         )
         steps = self._db.read(
-            "SELECT kind, time, delivery, signature, tag, size, inline, blob FROM steps WHERE run = ? AND party = ? ORDER BY number",
+            "SELECT kind, time, delivery, tag, size, inline, blob FROM steps WHERE run = ? AND party = ? ORDER BY number",
             run,
             party,
         )
@@ -259,7 +259,7 @@ class Journal:
                     step.kind,
                     step.time,
                     step.delivery,
-                    step.signature,
+                    b"",  # no step has a signature, but the column requires a value
                     *value,
                 )
 
@@ -353,7 +353,7 @@ class Journal:
             self._mailbox.release(previous.blob)
 
 
-def _decode_step(kind: Any, time: float, delivery: int, signature: bytes, tag: str | None, *body: Any) -> Step:
+def _decode_step(kind: Any, time: float, delivery: int, tag: str | None, *body: Any) -> Step:
     """Convert a row of ``steps``, in which the tag is NULL unless the step has a value."""
     value = None if tag is None else Body(tag, *body)
-    return Step(kind, time, delivery, value, signature)
+    return Step(kind, time, delivery, value)

@@ -156,7 +156,7 @@ def _select_confirmed(binding: Binding, table: Table) -> list[str]:
 def _describe_column(table: Table, name: str) -> ColumnEntry:
     if name in table.ids:
         return ColumnEntry(name, "unknown", "id")
-    if name not in table:  # hubs of 0.4.0 know no other role for a column that plans can read, but that is no feature
+    if name not in table:  # a linked table's column, which plans can read although it is no feature
         linked, _, column = name.partition(".")
         column_type = "number" if column == LINKED_ROWS else _find_type(table.linked[linked].read(None), column)
         return ColumnEntry(name, column_type, "outcome")
