@@ -178,7 +178,7 @@ class Federation(contextlib.AbstractContextManager):
             operator = client.credentials_at(self.folder / "hub")
             client.join(self.folder / name, client.ask(operator, api.Invite(name, kind), api.Invited).token)
         else:
-            invitation = self.output(release, "hub", "invite", name, "--as", kind)
+            invitation = self.output(release, "hub", "invite", name, "--kind", kind)
             self.output(release, name, "join", re.search(r"hansa1-\S+", invitation)[0])
 
         if kind == "node":

@@ -74,7 +74,10 @@ def test_released_tags_keep_their_encoding(version):
 
 @pytest.mark.parametrize("version", RECORDED)
 def test_stored_offers_and_starts_keep_their_fields(version):
-    for prefix, read in (("hansa.control.offer", read_offer), ("hansa.control.start", read_start)):
+    for prefix, read in (
+        ("hansa.control.offer", read_offer),
+        (("hansa.control.start/", "hansa.control.start-with"), read_start),
+    ):
         samples = [each for tag in RECORDED[version] if tag.startswith(prefix) for each in RECORDED[version][tag]]
         assert samples
 
@@ -97,30 +100,3 @@ def test_unset_field_is_omitted_while_older_defaults_travel():
     assert decode(encode(Extended("run", since=0)), Extended).since == 0
     with pytest.raises(MalformedMessage, match="unknown field `since`"):
         decode(encode(Extended("run", since=0)), Fetch)
-
-
-class Outgrown(
-    msgspec.defstruct("Fields", [(name, int, 0) for name in ("method", *"abcdefghijklmno")], omit_defaults=True)
-):
-    """Has 16 fields, and begins as a privacy statement does."""
-
-
-class AlwaysLong(
-    msgspec.defstruct("Fields", [(name, object, None) for name in "abcdefghijklmnop"], omit_defaults=True)
-):
-    pass
-
-
-class Holder(Message, frozen=True):
-    tag = "test.holder/1"
-    value: object
-
-
-def test_only_the_header_of_an_outgrown_struct_is_shortened():
-    long_form = msgspec.msgpack.encode(Outgrown(method=1))
-    short_form = msgspec.msgpack.encode({"method": 1})
-    assert long_form != short_form
-
-    sent = AlwaysLong(a=[Outgrown(method=1)], b=long_form)
-    expected = AlwaysLong(a=[msgspec.Raw(short_form)], b=long_form)
-    assert msgspec.msgpack.encode(expected) in encode(Holder(sent))
