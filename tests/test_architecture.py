@@ -66,7 +66,7 @@ SOURCE_BOUNDARIES = {
     # A plan, or its tables before they are validated.
     "config/extras.py",
     "config/plan_files.py",
-    "config/respell.py",
+    "migrations/settings_files.py",
     "export/model_card.py",
     "plan/checkpoints.py",
     "plan/data_spec.py",

@@ -28,7 +28,9 @@ from hansa.vertical import PSI, InformationValue, MPCRegression, SecureBoost, Ve
 PROTOCOLS = [registry.find("protocols", name) for name in registry.BUILT_IN["protocols"]]
 VERTICAL = sorted({kind for kind in PROTOCOLS if kind.__module__.startswith("hansa.vertical")}, key=str)
 KEYED = [
-    (kind, item.name) for kind in VERTICAL for item in fields(kind) if item.name in ("security_level", "encryption")
+    (kind, "encryption" if "encryption" in kind.__dataclass_fields__ else "security_level")
+    for kind in VERTICAL
+    if kind.__dataclass_fields__.keys() & {"security_level", "encryption"}
 ]
 
 

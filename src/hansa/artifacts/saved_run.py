@@ -78,7 +78,7 @@ class SavedRun(NotAnEstimator):
 
     Args:
         folder: the run folder.
-        plan: the plan's TOML in the canonical spelling, whichever one ``plan.toml`` has; empty if the file is missing.
+        plan: the plan's resolved TOML; empty if the file is missing.
             A learner that was exported for devices is replaced by its original.
         status: the content of ``status.json``; empty if the file is missing.
         records: one record per round, in order. Non-finite metrics are read as NaN.

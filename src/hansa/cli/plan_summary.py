@@ -85,7 +85,7 @@ class Explanation:
     prominent_threats: list[str]
 
     def data(self) -> dict[str, Any]:
-        """Return JSON-compatible data, with the canonical names that scripts rely on."""
+        """Return JSON-compatible data."""
         disclosures = [msgspec.structs.asdict(disclosure) for disclosure in self.disclosures]
         data = asdict(self) | {"disclosures": disclosures}
         del data["privacy"], data["has_devices"], data["study"]

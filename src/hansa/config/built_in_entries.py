@@ -1,7 +1,7 @@
-"""Hansa's own components. Each is registered by one table in ``components/GROUP.toml``, under its standard name.
+"""Hansa's own components. Each is registered by one table in ``components/GROUP.toml``, under its name.
 
 The tables are plain data, so that listings, reports and policies import no component, and also know those whose library is not
-installed. :mod:`hansa.config.registry` adds the plugins and the former spellings.
+installed. :mod:`hansa.config.registry` adds the plugins.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def _read_group(group: str) -> tuple[dict[str, Component], dict[str, str]]:
 _TABLES: Final = {group: _read_group(group) for group in get_args(Group)}
 
 COMPONENTS: Final = {group: components for group, (components, _) in _TABLES.items()}
-"""The components by group and standard name, in the order in which they are listed."""
+"""The components by group and name, in the order in which they are listed."""
 
 ENTRIES: Final = {group: paths for group, (_, paths) in _TABLES.items()}
 """Their import paths, in the order of :func:`hansa.config.registry.names`."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import importlib.util
-import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from hansa.config import registry
 from hansa.config.built_in_entries import COMPONENTS
 from hansa.config.source_strings import TABLE_SCHEMES, Source, list_linked_sources
+from hansa.config.toml import parse_toml
 from hansa.errors import ConfigError, MissingExtra
 
 MODULES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -148,7 +148,7 @@ def require_model_libraries(plan: str, machine: str) -> None:
     Raises:
         MissingExtra: it cannot. The message names ``machine`` and the extra, but no local path.
     """
-    learner = subtable(tomllib.loads(plan), "learner")
+    learner = subtable(parse_toml(plan), "learner")
     if learner.get("name") in ("script", "flower"):  # these may run in another Python
         return
 
@@ -163,7 +163,7 @@ def require_backbone_libraries(plan: str, machine: str) -> None:
     Raises:
         MissingExtra: it cannot. The message names ``machine`` and the extra, but no local path.
     """
-    if tomllib.loads(plan).get("embeddings") and not BACKBONES.met:
+    if parse_toml(plan).get("embeddings") and not BACKBONES.met:
         raise MissingExtra("[embeddings]", BACKBONES.extra, machine=machine)
 
 

@@ -40,7 +40,7 @@ class Evidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """How one or more components were tested.
 
     Args:
-        names: their standard names in the registry, or the title of a feature.
+        names: their names in the registry, or the title of a feature.
         oracle: the source of the expected results. It is ``"outside"`` for another project's code or published values,
             ``"definition"`` for a result that is known in advance or that a stable component gives, ``"own"`` for a
             second implementation in this project, and ``"properties"`` if the tests check only properties of the result.
@@ -113,7 +113,7 @@ def _collect_evidence(group: str) -> list[dict[str, object]]:
 
 
 def find_evidence(group: str, name: str) -> Evidence | None:
-    """Return the evidence for a registry entry in either spelling, or None if it comes from another package.
+    """Return the evidence for a registry entry, or None if it comes from another package.
 
     >>> find_evidence("protocols", "fedavg").maturity
     'stable'

@@ -57,7 +57,7 @@ class RunRow:
 
     @property
     def protocol(self) -> str:
-        """The protocol's standard name."""
+        """The protocol's name."""
         return str(self.settings.get("protocol.name") or "")
 
     @property

@@ -100,9 +100,12 @@ def upgrade_machine_settings(tables: Mapping[str, Any]) -> dict[str, Any]:
 
 def upgrade_name(group: str, name: str) -> str:
     """Return today's name of a registry entry, where it cannot be taken for anything else, as in a policy or a stored summary."""
-    if (group, name) == ("protocols", "dpsgd"):
+    from hansa.config.registry import normalize_name  # the registry's own imports read TOML
+
+    normalized = normalize_name(name)
+    if (group, normalized) == ("protocols", "dpsgd"):
         return "d_psgd"
-    return _load_renames().names.get(group, {}).get(name, name)
+    return _load_renames().names.get(group, {}).get(normalized, name)
 
 
 def upgrade_keys(table: str, settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -121,7 +124,8 @@ def _rename_decentralized_sgd(tables: Mapping[str, Any]) -> Mapping[str, Any]:
     """Rename the protocol ``dpsgd``. It adds no noise, so its name counts only beside a topology, which shows what is meant."""
     protocol = tables.get("protocol")
     settings = protocol if isinstance(protocol, Mapping) else {"name": protocol}
-    if settings.get("name") != "dpsgd":
+    name = settings.get("name")
+    if not isinstance(name, str) or name.lower() != "dpsgd":
         return tables
 
     if "topology" not in settings:

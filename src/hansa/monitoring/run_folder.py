@@ -101,7 +101,6 @@ class RunFolder:
         path: the folder; created if missing.
         resume: whether to resume the run in the folder.
         replace: whether to overwrite the run in the folder. Only that run's files are deleted, when the new run starts.
-        spelling: the spelling of ``plan.toml``; ``"canonical"`` for a folder that an older release may have to read.
         sync: whether to flush each file to stable storage, which a folder that can be written again does not need.
 
     Raises:

@@ -19,7 +19,7 @@ def derive_prediction_plan(training: Mapping[str, Any], name: str, run: str, *, 
     """Return the tables of a prediction plan that matches IDs and codes columns as the training did.
 
     Args:
-        training: the tables of the training's plan, in the canonical spelling.
+        training: the tables of the training's plan, without the settings that have their default.
         name: the training's name.
         run: the training run, as ``[inputs]`` refers to it.
         serve: whether the plan is a ``prediction_service``, and not a ``joint_prediction``.

@@ -25,7 +25,7 @@ STATUS_CLASSES: Final = {"completed": "good", "failed": "bad", "damaged": "bad"}
 
 
 class Component(NamedTuple):
-    """A plan's component, by its standard name. The family and the summary are empty unless it is built in."""
+    """A plan's component, by its name. The family and the summary are empty unless it is built in."""
 
     name: str
     family: str

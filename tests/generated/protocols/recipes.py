@@ -232,6 +232,8 @@ def get_recipe(name):
         "rounds": 3, "cohort": recipe.nodes, "concurrency": recipe.nodes, "buffer_size": recipe.nodes, "quorum": 1.0,
         "deadline": TIMEOUT, "security_level": "toy", "test": 0.0,  # which rows are held out depends on the secret order of PSI
     }  # fmt: skip
+    if "encryption" in fields:  # that setting decides whether there are any keys
+        del small["security_level"]
     values = {
         "mu": 0.1,
         "server_learning_rate": 0.1,

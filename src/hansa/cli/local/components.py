@@ -45,7 +45,7 @@ class Component:
 
     Args:
         kind: its registry group.
-        name: its standard name.
+        name: its name in that group.
         location: ``module:attribute``.
         family, catalog_summary: from :mod:`hansa.config.catalog`; the summary is empty for a third-party entry.
         position: its rank in a listing by family.

@@ -40,7 +40,7 @@ class Preloads:
         self._recent.append((hash(described.plan), list_preloads(described.summary)))
 
     def find(self, plan: str) -> list[str]:
-        """Return the paths for a plan in its canonical form; none if it was not described."""
+        """Return the paths for a plan in its resolved form; none if it was not described."""
         return dict(self._recent).get(hash(plan), [])
 
 

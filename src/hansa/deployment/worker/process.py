@@ -282,7 +282,7 @@ class Workers:
         reply = await self._request(child, Describe(plan, tuple(code)), Described, LOAD_TIMEOUT)
         if isinstance(reply, Described):
             if code:
-                child.plans.add(reply.plan)  # its run gets the plan in this canonical form
+                child.plans.add(reply.plan)  # its run gets the plan in this resolved form
             return reply
         raise ConfigError(reply)
 

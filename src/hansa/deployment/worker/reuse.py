@@ -38,7 +38,7 @@ class CodeFreeQueries:
     def record(self, plan: str, described: Described) -> None:
         """Record a plan if it is such a query. It must have been described without permission to import code."""
         if described.is_code_free_query:
-            self._digests += [_digest(plan), _digest(described.plan)]  # its run gets the canonical form
+            self._digests += [_digest(plan), _digest(described.plan)]  # its run gets the resolved form
 
     def allows_reuse(self, plan: str, data: Mapping[str, Any]) -> bool:
         """Return whether a plan and a serialized binding may share their process with other runs."""

@@ -22,7 +22,7 @@ _MODEL_VALUES: Final = {"mean": "the prediction", "link": "the linear predictor"
 
 
 def get_name(query: Settings) -> str:
-    """Return the standard name of a query."""
+    """Return the name of a query."""
     return look_up("queries", query.get("name")).name
 
 

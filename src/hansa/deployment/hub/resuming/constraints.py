@@ -1,7 +1,7 @@
 """Which changes of its parties a plan's checkpoint survives.
 
 Most servers refer to their clients by name, and treat one that is missing as a dropout. This module lists the exceptions.
-The hub imports no plan, so it reads them from the plan's description and its canonical text.
+The hub imports no plan, so it reads them from the plan's description and its resolved text.
 """
 
 from __future__ import annotations

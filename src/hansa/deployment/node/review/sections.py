@@ -349,7 +349,7 @@ def compare_plans(request: PendingRun) -> tuple[str, list[str]]:
 
 
 def _diff_plans(old_plan: str, new_plan: str) -> list[str]:
-    """Return the lines of a unified diff of two plans in the standard spelling, without the diff's own headers."""
+    """Return the lines of a unified diff of two plans, without the diff's own headers."""
     old = _format_plan(old_plan).rstrip("\n").split("\n")
     new = _format_plan(new_plan).rstrip("\n").split("\n")
 

@@ -1,16 +1,12 @@
-"""A plan for every alias, with ``<standard|former>`` wherever the spellings differ.
+"""Plans, node.toml and hub.toml with every renamed key, name and value, each written as ``<today's|former>``."""
 
-``spelling_digests.json`` is the output of this file. Its entries for :data:`PLANS_OF_0_2` were written by release 0.2.0,
-and the others by release 0.3.0.
-"""
-
-import json
 import re
 
 ALIAS = re.compile(r"<(\w+)\|(\w+)>")
 SOFTMAX = '[learner]\nname = "softmax"\n'
 FEDAVG = '[protocol]\nname = "fedavg"\nrounds = 2\ncohort = 4\n'
 CLIP = 'name = "clip"\n<clip_norm|bound> = 1.0'
+RING = 'topology = "ring"'
 MEAN = 'name = "mean"'
 PSI = 'method = "<ecdh|multiplication>", <min_intersection|least> = 7'
 TREES = "<min_samples_leaf|least_rows> = 3, <min_split_gain|least_gain> = 0.5"
@@ -37,15 +33,19 @@ def fedavg(*stages):
     return FEDAVG + SOFTMAX + "".join(f"[[aggregation]]\n{stage}\n" for stage in stages)
 
 
-def spelled(template, standard):
-    return ALIAS.sub(r"\1" if standard else r"\2", template)
+def spell_today(template):
+    return ALIAS.sub(r"\1", template)
 
 
-PLANS_OF_0_2 = {
+def spell_formerly(template):
+    return ALIAS.sub(r"\2", template)
+
+
+BASIC_PLANS = {
     "psi": protocol("<psi|align>", *PSI.split(", ")),
     "unbalanced_psi": protocol("<unbalanced_psi|publish_ids>"),
-    "d_psgd": protocol("<d_psgd|dpsgd>", "rounds = 2") + SOFTMAX,
-    **{f"{spelled(name, True)}.align": protocol(name, f"align = {{ {PSI} }}") for name in WITH_PSI},
+    "d_psgd": protocol("<d_psgd|dpsgd>", RING, "rounds = 2") + SOFTMAX,
+    **{f"{spell_today(name)}.align": protocol(name, f"align = {{ {PSI} }}") for name in WITH_PSI},
     "pipeline_depth": protocol("<split_learning|split_network>", "<pipeline_depth|ahead> = 2"),
     "max_rows_per_day": protocol("prediction_service", "<max_rows_per_day|rows_a_day> = 9"),
     "min_rows": protocol("analysis", 'query = { name = "statistics", columns = ["x0"] }', "<min_rows|least_rows> = 9"),
@@ -116,7 +116,7 @@ def partition(table):
 
 
 PLANS = {
-    **PLANS_OF_0_2,
+    **BASIC_PLANS,
     # The top level, and the tables that name no component
     "published": "<published_constructions_only|published_only> = true\n" + FEDAVG + SOFTMAX,
     "codebook": FEDAVG + SOFTMAX + "[codebook]\nage = { mean = 1.0, <std|deviation> = 2.0 }\n",
@@ -167,8 +167,8 @@ PLANS = {
         f"{name}.placement": gossip(name, PLACEMENT)
         for name in ("gradient_tracking", "exact_diffusion", "d2", "push_sum")
     },
-    "d_psgd.placement": gossip("<d_psgd|dpsgd>", PLACEMENT),
-    "d_psgd.radius": gossip("<d_psgd|dpsgd>", "<clip_radius|radius> = 2.0"),
+    "d_psgd.placement": gossip("<d_psgd|dpsgd>", RING, PLACEMENT),
+    "d_psgd.radius": gossip("<d_psgd|dpsgd>", RING, "<clip_radius|radius> = 2.0"),
     "choco": gossip("choco", PLACEMENT, "<gamma|pace> = 0.5", 'codec = { name = "top_k", <fraction|share> = 0.5 }'),
     "ring": gossip("d2", 'topology = { name = "ring", <neighbors_per_side|reach> = 3 }'),
     "small_world": gossip("d2", 'topology = { name = "small_world", <neighbors_per_side|reach> = 3 }'),
@@ -255,8 +255,65 @@ PLANS = {
     ).replace("cohort = 4", 'cohort = 4\nsampling = "<round_robin|turns>"'),
 }
 
-if __name__ == "__main__":
-    from hansa.plan import parse
-
-    plans = {case: parse(spelled(template, False), {})[0] for case, template in PLANS.items()}
-    print(json.dumps({case: {"digest": plan.digest, "text": plan.to_toml()} for case, plan in plans.items()}, indent=1))  # noqa: T201
+BESIDE = {
+    "simulation": '[simulation]\n<backend|on> = "ray"\n',
+    "deployment": "[deployment]\n<min_parties|least> = 3\n<join_timeout|within> = 7.0\n",
+    "attack": '[[attack]]\nname = "alie"\nparties = 1\n<z|deviations> = 0.5\n<knowledge|knows> = "all"\n'
+    "<start_round|first> = 2\n<end_round|last> = 3\n",
+}
+"""The tables beside a plan."""
+GRANTS = f"""
+<allowed_imports|code> = ["models:net"]
+<aggregators|servers> = ["north"]
+<require_stages|require> = [{{ stage = "clip", <min|least> = {{ clip_norm = 1.0 }}, <max|most> = {{ clip_norm = 2.0 }} }}]
+<forbid_stages|forbid> = ["median"]
+<plan_digests|digests> = ["{"0" * 64}"]
+<published_constructions_only|published_only> = true
+"""
+MACHINE = """
+<metrics_listen|health> = "127.0.0.1:7401"
+<log_format|log> = "json"
+<otlp_endpoint|traces> = "http://127.0.0.1:4318"
+"""
+LIMITS = """
+[limits]
+<max_run_time|run> = "1h"
+<max_cpu_time|cpu> = "2h"
+<retention|keep> = "3d"
+<max_concurrent_runs|runs_at_once> = 7
+<inherit_env|environment> = ["HF_TOKEN"]
+"""
+NODE = f"""{MACHINE}{LIMITS}<data_load_timeout|reading> = "4h"
+[policy]{GRANTS}
+<min_parties|least_parties> = 7
+<min_intersection|least_common> = 7
+<min_rows|least_rows> = 7
+<max_rounds|most_rounds> = 7
+<max_deadline|most_deadline> = 7.0
+<max_delta|largest_delta> = 1e-7
+<max_queries|most_queries> = {{ hearts = 7 }}
+<max_epsilon|largest_epsilon> = {{ hearts = 7.0 }}
+<max_rows_per_day|most_rows_a_day> = {{ hearts = 7 }}
+[policy.require_attestation]
+platform = "sev-snp"
+measurements = ["{"0" * 96}"]
+<min_firmware|least_firmware> = {{ bootloader = 1, tee = 0, snp = 1, microcode = 1 }}
+[[policy.rules]]
+submitters = ["ada"]
+data = ["hearts"]{GRANTS}
+"""
+HUB = f"""{MACHINE}<extra_addresses|others> = ["127.0.0.1:7402"]{LIMITS}
+<max_runs_per_submitter|runs_each> = 7
+<max_message_size|message> = "1GB"
+<join_timeout|join> = 7
+<approval_timeout|approval> = 8
+<offline_timeout|offline> = 9
+[policy]
+<allowed_imports|code> = ["models:net"]
+[certificates]
+<ca_lifetime|authority> = "999d"
+<user_lifetime|person> = "9d"
+[store]
+url = "postgresql://127.0.0.1/hansa"
+<object_store_url|objects> = "s3://bucket/folder"
+"""
