@@ -11,7 +11,7 @@ import hansa as hs
 from hansa.core.capabilities import compare_components
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
-from hansa.decentralized import D2, DPSGD, ExactDiffusion, GradientTracking
+from hansa.decentralized import D2, DecentralizedSGD, ExactDiffusion, GradientTracking
 from hansa.distillation import Distillation, FedDF, FedGKT, FedMD, OneShot
 from hansa.errors import PlanError
 from hansa.horizontal.cross_site import CrossSiteEvaluation
@@ -48,7 +48,7 @@ def test_bias_correcting_methods_warn_of_an_adaptive_optimizer_only(method):
 
     assert warned(hs.Adam()) == {"learner.optimizer"}
     assert warned(hs.SGD(0.1, momentum=0.9, weight_decay=0.1)) == set()
-    assert list_warned_settings(DPSGD(rounds=1), Softmax(optimizer=hs.Adam(), keep_optimizer=True)) == set()
+    assert list_warned_settings(DecentralizedSGD(rounds=1), Softmax(optimizer=hs.Adam(), keep_optimizer=True)) == set()
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_bias_correcting_methods_warn_of_an_adaptive_optimizer_only(method):
         hs.FedBuff(rounds=1, concurrency=2, buffer_size=2),
         hs.Cyclic(rounds=1),
         Hierarchical(rounds=1, edges=1, cohort=2),
-        DPSGD(rounds=1),
+        DecentralizedSGD(rounds=1),
     ],
     ids=type,
 )

@@ -217,6 +217,10 @@ PLANS = {
         "<unfreeze_at_round|unfreezes> = { body = 2 }",
         "<accumulate_grad_batches|accumulate> = 3",
     ),
+    **{
+        f"torch.{index}": learner("torch", 'model = "models:net"', f'engine = "{engine}"')
+        for index, engine in enumerate(("<layerwise|low_rank>", "<batched|vectorized>", "<batched|compiled>"))
+    },
     "lora.freeze_a": learner("torch", LORA % "<freeze_a|fixed_a> = true"),
     "lora.exchange": learner("torch", LORA % "<exchange_base_weights|folds> = true"),
     # Aggregation stages

@@ -101,7 +101,9 @@ def test_stage_reads_back(name):
 @pytest.mark.parametrize("name", registry.BUILT_IN["queries"])
 def test_query_reads_back(name):
     fields = dataclasses.fields(registry.find("queries", name))
-    required = [field.name for field in fields if field.init and field.default is field.default_factory is dataclasses.MISSING]
+    required = [
+        field.name for field in fields if field.init and field.default is field.default_factory is dataclasses.MISSING
+    ]
     settings = QUERIES.get(name) or {setting: QUERY_SETTINGS[setting] for setting in required}
     protocol = {"name": "analysis", "query": {"name": name, **settings}}
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import fields, replace
+from dataclasses import MISSING, fields, replace
 from itertools import product
 from logging.handlers import BufferingHandler
 
@@ -33,7 +33,6 @@ from hansa.plan import NoLearner
 from hansa.privacy import BLT, PrivacyBudget
 from hansa.privacy.statement import statement
 from hansa.testing import FakeParty, Intercepted
-from tests.required_settings import is_required
 from tests.simulation.minimal_protocols import LEARNERS, build_minimal_protocol
 
 SOFTMAX = hs.learners.Softmax(classes=2, optimizer=hs.SGD(0.3), batch_size=5)
@@ -47,7 +46,7 @@ SETTINGS = {
 
 def build(group, name):
     kind = registry.find(group, name)
-    required = [field.name for field in fields(kind) if is_required(field)]
+    required = [field.name for field in fields(kind) if field.default is field.default_factory is MISSING]
     return kind(**{setting: SETTINGS[setting] for setting in required})
 
 

@@ -306,7 +306,7 @@ def test_run_without_baselines_is_not_reused_when_they_are_requested(tmp_path):
 
 
 def test_table_shows_a_metric_that_all_methods_have():
-    methods = {"__central__": PLAN.protocol, "gossip": hs.Plan(hs.decentralized.DPSGD(rounds=1), LEARNER)}
+    methods = {"__central__": PLAN.protocol, "gossip": hs.Plan(hs.decentralized.DecentralizedSGD(rounds=1), LEARNER)}
     table = hs.grid(PLAN, methods=methods, data=split_iris, seeds=1).to_markdown()
     assert "party_accuracy" in table and "–" not in table
     assert r"\_\_central\_\_" in table

@@ -171,7 +171,7 @@ def test_a_repeated_round_a_diverged_one_and_fine_tuning_leave_no_trace(data):
         hs.FedSAM(rounds=6, cohort=4, rho=0.0),
         hs.FedBuff(rounds=6, concurrency=4, buffer_size=4),
         Hierarchical(rounds=2, edges=2, cohort=2, edge_rounds=3),
-        hs.decentralized.DPSGD(rounds=6),
+        hs.decentralized.DecentralizedSGD(rounds=6),
         hs.decentralized.GradientTracking(rounds=6),
         hs.decentralized.ExactDiffusion(rounds=6),
         hs.decentralized.PushSum(rounds=6),
@@ -221,7 +221,7 @@ class _Interruption:
         hs.FedAvg(rounds=8, cohort=3),
         hs.FedBuff(rounds=8, concurrency=4, buffer_size=2),
         Hierarchical(rounds=8, edges=2, cohort=2, edge_rounds=3),
-        hs.decentralized.DPSGD(rounds=8),
+        hs.decentralized.DecentralizedSGD(rounds=8),
         hs.decentralized.GoSGD(rounds=8),
     ],
     ids=lambda protocol: type(protocol).__name__,
@@ -242,7 +242,9 @@ def test_a_run_resumes_identically_although_parties_have_trained_past_its_checkp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("protocol", [hs.Ditto(rounds=3, cohort=3), hs.decentralized.DPSGD(rounds=3)], ids=type)
+@pytest.mark.parametrize(
+    "protocol", [hs.Ditto(rounds=3, cohort=3), hs.decentralized.DecentralizedSGD(rounds=3)], ids=type
+)
 def test_replay_and_a_network_give_the_same_result(protocol):
     plan = hs.Plan(protocol, make_learner("batched", ADAM, batch_size=8))
     laws.survives_replay(plan, make_distinct_parties())
