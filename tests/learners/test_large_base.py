@@ -29,7 +29,7 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners import LoRA, Torch, TorchLoop
 from hansa.learners.torch.model import fingerprint
-from hansa.learners.torch.model.legacy_lora import LegacyLoRA
+from hansa.migrations.lora import LegacyLoRA
 from hansa.testing import laws
 from tests.learners.transformer_bases import TOKENS, make_base, make_data, train
 

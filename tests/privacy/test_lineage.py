@@ -260,7 +260,6 @@ def test_run_of_0_2_is_read_from_its_prose():
     old = ("method", "model", "disclosures", "protections", "threats", "settings")
     prose = "DP-SGD: epsilon 1.5 at most for each party, at delta 1e-05, when one example is added or removed"
     status["statement"] = {name: status["statement"][name] for name in old} | {"guarantee": prose}
-    del status["statement_facts"]
     Path("runs/a/status.json").write_text(json.dumps(status), encoding="utf-8")
     train("b", True, "run:a")
     assert read_guarantee("runs/b").epsilon == 3.5

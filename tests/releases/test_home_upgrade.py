@@ -181,7 +181,7 @@ def test_home_that_0_2_0_damaged_is_repaired(hub, tmp_path, version, log):
 def test_old_log_is_upgraded_without_a_database(node, expected):
     (node / "node.db").unlink()
     assert upgrade_home(node, NOW)
-    assert not reader.is_legacy(node / "audit.log")
+    assert not reader.has_format_1(node / "audit.log")
     assert not (node / "node.db").exists()
     run_command("audit", "verify", "--head", expected["logs"]["north"]["head"], "--home", node)
 

@@ -7,7 +7,7 @@ run ends, the simulator or the hub passes both to :func:`select_results`, which 
 - ``assessments``: an :class:`~hansa.core.assessment.Assessment` for each set of rows. This is the full record, for a
   classifier or a regression, and reports prefer it.
 - ``classification``: a :class:`Classification` for each test set, which has only a classifier's curves and confusion
-  matrix, or the reason why there are none. It is the older format, and all that the folders of earlier releases have.
+  matrix, or the reason why there are none. A folder may have only this entry.
   :func:`read_results` reads it back.
 """
 
@@ -103,7 +103,7 @@ def _explain_missing(test: Examples, obstacle: str) -> Classification | None:
 
 
 def _to_classification(assessment: Assessment) -> Classification | None:
-    """Convert an assessment to the older format; None if it has no classes, or is of rows that this format cannot name."""
+    """Convert an assessment to the format ``classification``; None if it has no classes, or is of rows that this format cannot name."""
     n_classes = len(assessment.class_shares)
     if not n_classes or assessment.source not in ("central", "parties"):
         return None
@@ -112,7 +112,7 @@ def _to_classification(assessment: Assessment) -> Classification | None:
     if n_classes > MAX_TABULATED_CLASSES:
         return Classification(source, obstacle=f"the model has more than {MAX_TABULATED_CLASSES} classes")
 
-    # A cell that was withheld for privacy is None, and becomes NaN here. The older format cannot mark a single cell, so
+    # A cell that was withheld for privacy is None, and becomes NaN here. The format ``classification`` cannot mark a single cell, so
     # the whole matrix is then zeros.
     confusion = np.array(assessment.confusion, np.float64)
     if not confusion.size or np.isnan(confusion).any():
@@ -185,7 +185,7 @@ def _collect_assessments(
 def _collect_classifications(
     central: Classification | None, report: Progress | None, assessments: list[Assessment]
 ) -> list[Classification]:
-    """Return the results in the older format: the assessments that convert to it, and the results that have none."""
+    """Return the results in the format ``classification``: the assessments that convert to it, and the results that have none."""
     candidates: list[Classification | None] = []
     if central is not None and central.assessment is None:
         candidates.append(central)

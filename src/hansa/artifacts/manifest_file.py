@@ -1,7 +1,6 @@
 """Write and read ``manifest.json``, and reconstruct the manifest of a run folder that has none.
 
-Releases before 0.4.0 wrote none. Nor does a hub, because those releases refuse to fetch a file that they do not know.
-The manifest of a fetched run is therefore derived from its plan and its status, and discloses nothing beyond them.
+A hub writes none. The manifest of a fetched run is derived from its plan and its status, and discloses nothing beyond them.
 """
 
 from __future__ import annotations

@@ -193,7 +193,7 @@ def _decode_credits(raw: msgspec.Raw) -> dict[str, Credit]:
 
 
 def _decode_timing(data: object) -> RoundTiming:
-    """Decode a round's timing; return ``UNKNOWN`` if it is malformed or absent, as in earlier versions."""
+    """Decode a round's timing; return ``UNKNOWN`` if it is malformed or absent."""
     try:
         return msgspec.convert(data, RoundTiming)
     except msgspec.ValidationError:

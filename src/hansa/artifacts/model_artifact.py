@@ -369,7 +369,7 @@ def _build_learner(path: Path, settings: str, trust_code: bool) -> Learner:
     """
     if not settings:
         raise ConfigError(
-            f"{path} names no learner: it is of an earlier release, or some of its layers stay with the sites; use its"
+            f"{path} names no learner: it was written without one, as when some of its layers stay with the sites; use its"
             " run folder instead"
         )
 

@@ -4,7 +4,7 @@ The first entry of the header's metadata is ``hansa.sha256``, the SHA-256 of all
 
     SIZE { "__metadata__":{"hansa.sha256":"<64 hex digits>","format":"pt",...},...} TENSORS
 
-Other programs, and Hansa before 0.4.0, may change a file on purpose and carry its metadata over, with a digest that no
+Other programs may change a file on purpose and carry its metadata over, with a digest that no
 longer applies. They write the header anew, without the space after its first brace. So a digest counts only where the
 header begins exactly as above, and any other file is read unverified.
 """

@@ -11,8 +11,8 @@ fingerprint. Its metadata records:
 - the *signature*, which is the input columns, their preprocessing and the classes, and also the learner's settings, so
   that a copy of the file still predicts;
 - the *lineage*, which is the runs that the model derives from, so that its DP guarantee follows every copy;
-- the version of the format, which is the oldest that can express the model, so that an earlier release reads what it can
-  and refuses what it would misread; see :mod:`hansa.artifacts.formats`.
+- the version of the format, which is the lowest that can express the model, so that a reader refuses only what it
+  would misread; see :mod:`hansa.artifacts.formats`.
 
 A safetensors file begins with the size of its JSON header, as 8 little-endian bytes. The tensors follow the header. The
 library can neither change a file's metadata nor write it in a fixed order, so this module edits the header itself. The
@@ -436,7 +436,7 @@ def has_layout(path: Path) -> bool:
 
 
 def read(path: Path) -> Params:
-    """Return the parameters that :func:`write` wrote, in this or an earlier release.
+    """Return the parameters that :func:`write` wrote.
 
     Raises:
         ConfigError: the file is missing, is damaged, has a newer format, or another program wrote it.

@@ -78,7 +78,7 @@ def find_file(folder: Path, party: str) -> Path | None:
     if get_path(folder, party).is_file():
         return get_path(folder, party)
 
-    # A fetched file names its party in its metadata. A personalized model that 0.2.0 fetched does not, and counts as
+    # A fetched file names its party in its metadata. A personalized model that names none counts as
     # this party's. The main model file counts only if it names the party, as that of a peer does.
     for path, default_party in ((folder / FETCHED, party), (folder / model_file.FILE, "")):
         if path.is_file() and model_file.read_metadata(path).get(model_file.PARTY, default_party) == party:

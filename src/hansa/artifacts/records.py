@@ -162,7 +162,7 @@ def plain(record: RoundRecord) -> dict[str, Any]:
     {'north': {'score': 2.0, 'used': True, 'reason': ''}}
     """
     fields: dict[str, Any] = msgspec.to_builtins(record, enc_hook=float)
-    if not record.sums:  # most records have none, and keep the fields of earlier releases
+    if not record.sums:  # most records have none
         del fields["sums"]
     if record.traffic is None:
         del fields["traffic"]

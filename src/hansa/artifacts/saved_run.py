@@ -44,10 +44,7 @@ from hansa.errors import ConfigError, PlanError, nearest
 from hansa.learners.metric_traits import MetricTraits
 from hansa.learners.metrics import Better, Metric
 from hansa.migrations import run_folder, stored_plan
-from hansa.migrations.protocol_messages import find_counted_name
-from hansa.migrations.statement_sentences import load_statement
 from hansa.plan.exported_learner import EXPORTED, find_original_learner, restore_learner
-from hansa.privacy.lineage import make_unknown, select_data_inputs
 from hansa.privacy.statement import Statement
 
 _TAIL_BYTES: Final = 1 << 16
@@ -113,7 +110,7 @@ class SavedRun(NotAnEstimator):
 
     @property
     def manifest(self) -> Manifest:
-        """Everything that determined the run. Of a fetched run or one before 0.4.0, it is what the folder reveals.
+        """Everything that determined the run. If the folder stores none, it is what the other files reveal.
 
         Raises:
             ConfigError: ``manifest.json`` or the plan is damaged.
@@ -141,8 +138,8 @@ class SavedRun(NotAnEstimator):
         if parts and tables_of(self.plan).get("protocol", {}).get("name") == "transfer_learning":
             raise ConfigError(
                 f"{self.folder} has no joint model: transfer learning gives only the host one, personal-HOST.safetensors,"
-                " which predicts and exports but has no model card. A run of 0.4.0 or earlier, or on weights of evidence,"
-                " has only the scores in result-HOST.csv"
+                " which predicts and exports but has no model card. Without that file, as on weights of evidence,"
+                " the run has only the scores in result-HOST.csv"
             )
         if parts and not self.virtual:
             raise ConfigError(
@@ -175,7 +172,7 @@ class SavedRun(NotAnEstimator):
         return {} if self.virtual else self._read_fetched_signature().to_dict()
 
     def _read_fetched_signature(self) -> Signature:
-        """Return what the hub knows of the signature. A hub of 0.2.0 records nothing, but the plan may show scales."""
+        """Return what the hub knows of the signature. If it has recorded nothing, the plan may still show scales."""
         recorded = self.status.get("signature")
         if recorded is not None:
             try:
@@ -553,7 +550,7 @@ class SavedRun(NotAnEstimator):
 
     @property
     def virtual(self) -> bool:
-        """Whether the run used a simulated clock. Runs by earlier hub versions are recognized by their run id."""
+        """Whether the run used a simulated clock. If the status does not say, a run ID marks a networked run."""
         return bool(self.status.get("virtual", "run" not in self.table("settings")))
 
     @property
@@ -564,25 +561,11 @@ class SavedRun(NotAnEstimator):
 
     @property
     def statement(self) -> Statement | None:
-        """The plan's privacy statement, or None if the folder has none, as in earlier versions."""
+        """The plan's privacy statement, or None if the folder has none."""
         try:
-            statement = load_statement(self.status)
+            return run_folder.read_statement(self)
         except msgspec.ValidationError, UnicodeEncodeError:  # the latter for a lone surrogate
             return None
-
-        if statement is not None and self.virtual:  # releases up to 0.6.0 did not record that
-            statement = statement.as_rehearsal()
-
-        inputs = select_data_inputs(self.table("inputs"))
-        if statement is None or statement.ancestors or not inputs:
-            return statement
-
-        # 0.2.0 recorded the inputs, but not their origin.
-        return statement.with_lineage((make_unknown(str(source)) for source in inputs.values()), statement.fingerprints)
-
-    def get_traffic(self, message: str) -> Mapping[str, int]:
-        """Return the message and byte counts of a message type; empty if none was counted."""
-        return self.traffic.get(find_counted_name(message, self.traffic), {})
 
     def number(self, key: str) -> float | None:
         """Return a numeric field of ``status.json``; None if it is missing or not a finite number."""

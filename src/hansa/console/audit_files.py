@@ -61,7 +61,7 @@ class LogView:
         head: the signed tree head.
         is_intact: whether the records on disk have the signed root.
         missing: the number of signed records that the file lacks.
-        continues_legacy: whether a log of 0.1.0 precedes this one.
+        continues_archive: whether an archived log precedes this one.
         positions: the zero-based positions of the matching signed records.
         transfers: the totals of the matching sent messages.
         runs, receivers, record_kinds, message_kinds: all that occur in the log.
@@ -70,7 +70,7 @@ class LogView:
     head: Checkpoint
     is_intact: bool
     missing: int
-    continues_legacy: bool
+    continues_archive: bool
     positions: npt.NDArray[np.intp]
     transfers: list[Transfer]
     runs: Mapping[str, RunLabel]
@@ -137,7 +137,7 @@ class AuditFiles:
                 head=head,
                 is_intact=not missing and self._tree.root(head.size) == head.root,
                 missing=missing,
-                continues_legacy="continues_sha256" in first_record.fields,
+                continues_archive="continues_sha256" in first_record.fields,
                 positions=positions[positions < head.size],
                 transfers=index.sum_transfers(wanted),
                 runs=dict(index.runs),

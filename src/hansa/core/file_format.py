@@ -9,7 +9,7 @@ safetensors            the metadata key ``hansa.format`` (``format`` belongs to 
 signed note            a line ``format: MARKER``
 =====================  =================================================================================
 
-Releases before 0.3.0 wrote no markers, so a reader accepts a file without one.
+A reader accepts a file without a marker, which has the format's first version.
 """
 
 from __future__ import annotations

@@ -118,7 +118,7 @@ def _render_signature(run: SavedRun, params: Params) -> list[str]:
     """Return the list of the model's inputs and outputs."""
     try:
         signature = run.signature
-    except ConfigError:  # a run of 0.1.0 whose data has changed
+    except ConfigError:  # the folder has no features.json, and its data has changed
         return []
 
     rows = describe_signature(signature, params.layout.bends)

@@ -14,8 +14,10 @@ from hansa.artifacts.unfinished_model import read_mark
 from hansa.core.learner import Learner
 from hansa.core.params import Params
 from hansa.errors import ConfigError
-from hansa.migrations import checkpoint
+from hansa.migrations import checkpoint, statements
 from hansa.migrations.model_file import order_for, probe_layouts
+from hansa.privacy.lineage import make_unknown, select_data_inputs
+from hansa.privacy.statement_record import Statement
 
 if TYPE_CHECKING:
     from hansa.artifacts.saved_run import SavedRun
@@ -23,6 +25,26 @@ if TYPE_CHECKING:
 
 _TOLERANCE: Final = 1e-3
 """The tolerance for a metric that is computed again, perhaps on another processor."""
+
+
+def read_statement(run: SavedRun) -> Statement | None:
+    """Return a run's privacy statement in today's form; None if it has none, as in 0.1.0.
+
+    Raises:
+        msgspec.ValidationError: it is malformed.
+    """
+    statement = statements.read_statement(run.status)
+    if statement is None:
+        return None
+    if run.virtual:  # up to 0.6.0, a simulation did not record that its noise is public
+        statement = statement.as_rehearsal()
+
+    inputs = select_data_inputs(run.table("inputs"))
+    if statement.ancestors or not inputs:
+        return statement
+
+    # 0.2.0 recorded the inputs, but not their origin.
+    return statement.with_lineage((make_unknown(str(source)) for source in inputs.values()), statement.fingerprints)
 
 
 def restore_order(run: SavedRun, path: Path, params: Params, learner: Learner | None) -> Params:

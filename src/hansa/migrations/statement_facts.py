@@ -1,7 +1,6 @@
 """Derives the facts of a privacy statement that a release up to 0.6.0 stored, from the fixed phrases that stood for them.
 
-Those phrases never change. ``Statement.upgrade`` calls this module, so it depends only on the statement's stored fields.
-:mod:`.statement_sentences` converts in the other direction.
+The text here is frozen, and must not follow today's statements.
 """
 
 from __future__ import annotations

@@ -68,7 +68,6 @@ from hansa.core.tensor import Array
 from hansa.core.update import Credit
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, ResumeError
-from hansa.migrations.statement_sentences import store_statement
 from hansa.privacy.lineage import Ancestor
 from hansa.reporting.report import report
 
@@ -313,7 +312,7 @@ def _build_initial_status(info: RunInfo) -> dict[str, Any]:
         "virtual": info.virtual,
         "began": info.began,
         "inputs": dict(info.inputs),
-        **({"statement": None} if info.statement is None else store_statement(info.statement)),
+        "statement": msgspec.to_builtins(info.statement),
     }
     if info.examples:
         status["examples"] = info.examples
@@ -357,7 +356,7 @@ def record_lineage(folder: Path) -> None:
     """Write the lineage of the run in a folder into its model files."""
     run = read_tail(folder)
     for path in (folder / model_file.FILE, folder / model_file.BEST):
-        # A file of 0.1.0 is recognised by having no metadata.
+        # A file without a layout is recognized by having no metadata at all, so it must not gain any.
         if run.statement is not None and path.is_file() and model_file.has_layout(path):
             model_file.replace_lineage(path, run.statement.dump_lineage(str(run.status.get("name") or "")))
 

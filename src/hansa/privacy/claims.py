@@ -23,7 +23,6 @@ from hansa.core.privacy.claim import DPClaim, GaussianReleases, NoiseSource
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.terms import Terms
 from hansa.errors import MissingExtra
-from hansa.migrations import statements as former_statements
 from hansa.plan import Plan
 from hansa.privacy.accountant import account, account_replacement, reduce_to_gaussian
 from hansa.privacy.budget import accounting_terms
@@ -296,18 +295,19 @@ def _describe_secret_cohorts(claim: DPClaim, release: events.Event, further: flo
 
 
 def find_noise_source(claim: DPClaim) -> NoiseSource:
-    """Return who adds a claim's noise."""
-    return former_statements.upgrade_claim(claim).noise_source or "sender"
-
-
-def is_per_round(claim: DPClaim) -> bool:
-    """Return whether a claim's epsilon covers only one round, because its run has no round limit."""
-    return former_statements.upgrade_claim(claim).is_per_round
+    """Return who adds a claim's noise. If the claim does not say, as a plugin's may not, its mechanism's name decides."""
+    if claim.noise_source is not None:
+        return claim.noise_source
+    if claim.mechanism.startswith(("central", "DP-FTRL")):
+        return "aggregator"
+    if claim.mechanism.startswith("distributed"):
+        return "shares"
+    return "learner" if claim.mechanism == "DP-SGD" else "sender"
 
 
 def list_exclusions(claim: DPClaim, *, reports_metrics: bool) -> tuple[str, ...]:
     """Return what a claim does not cover at a party. Test metrics are no gap for one that reports none."""
-    irrelevant = () if reports_metrics else former_statements.upgrade_claim(claim).metric_exclusions
+    irrelevant = () if reports_metrics else claim.metric_exclusions
     return tuple(text for text in claim.exclusions if text not in irrelevant)
 
 

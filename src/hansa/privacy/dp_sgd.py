@@ -273,7 +273,7 @@ def _round_up(probability: float) -> float:
 def _round_up_evenly(probability: float) -> float:
     """Round a sampling rate up by at most 1%, where two digits can add 10% and leave as much of the budget unused.
 
-    A budget without a reserved share keeps the two digits, because stored runs and earlier releases calibrate with them.
+    A budget without a reserved share keeps the two digits, because stored runs calibrate with them.
     """
     ratio = 1.01
     return max(probability, ratio ** math.ceil(math.log(probability, ratio)))

@@ -23,7 +23,7 @@ from hansa.core.initial_model import GRAPHS, SCHEME, UNTRAINED, files_of
 from hansa.core.privacy.claim import Adjacency, DPClaim, GaussianReleases, Unit, format_epsilon
 from hansa.core.privacy.relation import Relation, apply_group_privacy, count_steps
 from hansa.errors import join_names
-from hansa.privacy.claims import is_per_round
+from hansa.migrations.claims import upgrade_claim
 from hansa.privacy.composition import compose_releases
 from hansa.privacy.data_versions import is_data_version
 
@@ -157,7 +157,7 @@ def dump_lineage(ancestors: Iterable[Ancestor]) -> str:
     """Serialize the lineage of a model for its file. It holds no key, time or party size, so equal runs give equal files."""
 
     def shorten(claim: DPClaim) -> DPClaim:
-        note = "per round" if is_per_round(claim) else ""
+        note = "per round" if claim.is_per_round else ""
         return msgspec.structs.replace(claim, assumptions=(), note=note, metric_exclusions=())
 
     entries = []
@@ -187,7 +187,8 @@ def load_lineage(text: str, reference: str) -> tuple[Ancestor, ...]:
         name = printable(entry.name.removesuffix(_RECORDED), 200)
         if entry.claims is not None or entry.is_untrained:
             name += _RECORDED
-        ancestors.append(msgspec.structs.replace(entry, name=name, key=f"{reference}/{index}"))
+        own_claims = None if entry.claims is None else tuple(map(upgrade_claim, entry.claims))
+        ancestors.append(msgspec.structs.replace(entry, name=name, key=f"{reference}/{index}", claims=own_claims))
     return tuple(ancestors)
 
 
@@ -321,7 +322,7 @@ def _convert(claim: DPClaim, target: Relation) -> tuple[float, float] | None:
     steps = count_steps(Relation(claim.unit, claim.adjacency), target)
     if steps is None:
         return None
-    if claim.epsilon is None or is_per_round(claim):
+    if claim.epsilon is None or claim.is_per_round:
         return math.inf, claim.delta
     if steps == 1:
         return claim.epsilon, claim.delta

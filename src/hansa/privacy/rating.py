@@ -1,6 +1,6 @@
 """The rating of a run's differential privacy, which every screen shows alike.
 
-A rating is computed when it is shown, and is not stored. So the runs of earlier releases get the same one.
+A rating is computed when it is shown, and is not stored. So all stored runs are rated by the same rules.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import final
 
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.strength import describe_weakness
-from hansa.privacy.claims import has_central_noise, is_per_round
+from hansa.privacy.claims import has_central_noise
 from hansa.privacy.lineage import ModelGuarantee
 
 
@@ -79,7 +79,7 @@ def _warn_of_parameters(claim: DPClaim, composed: ModelGuarantee | None) -> str:
 
 def _covers_whole_run(claim: DPClaim) -> bool:
     """Return whether a claim has a known epsilon for all rounds, and protects more than the records' labels."""
-    return claim.epsilon is not None and not is_per_round(claim) and claim.unit != "label"
+    return claim.epsilon is not None and not claim.is_per_round and claim.unit != "label"
 
 
 def _covers_ancestors(composed: ModelGuarantee | None) -> bool:

@@ -63,8 +63,8 @@ class Expense(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         whole: whether the first participation is charged the whole run, because the rounds are accounted jointly.
         drawn: whether the whole run is charged even without participating. This applies under amplification by
             sampling, where the rounds that skip a party are what makes epsilon small.
-        adjacency: the adjacency of the guarantee. 0.2.0 did not store it.
-        noise: who adds the noise: the party alone, all parties in shares, or the server. 0.2.0 did not store it.
+        adjacency: the adjacency of the guarantee.
+        noise: who adds the noise: the party alone, all parties in shares, or the server.
         final_round: the round of a further release that ends the run, for which one of the ``answers`` is kept; 0 for none.
         setup_epsilon: the part of the loss that the survey of a private setup causes, before any answer; 0 for none.
     """

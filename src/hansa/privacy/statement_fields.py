@@ -1,16 +1,7 @@
 """The stored format of a privacy statement: its fields, without the methods that interpret them.
 
-Statements are kept in run folders and in the homes of nodes, and sent between machines of different releases. Three
-generations of the format are therefore in use, and each only adds fields to the one before:
-
-1. **Prose** (0.2.0). Even the epsilon is only a part of the sentence in ``guarantee``.
-2. **Claims** (up to 0.6.0). The DP guarantees and the run's ancestors are records. Anything else that code needs to know, such
-   as whether the server sees single updates, is still a fixed phrase in a sentence.
-3. **Facts** (since 0.7.0). Whatever code decides on has a field, and the sentences are only for people.
-
-A field that an earlier generation lacks has its default. ``facts`` is None exactly in the first two generations, and
-:mod:`hansa.migrations.statement_facts` derives the third from them. All other code uses
-:class:`~hansa.privacy.statement_record.Statement`, whose properties hide the difference.
+Statements are kept in run folders and in the homes of nodes. Whatever code decides on has a field, and the sentences are only
+for people. All other code uses :class:`~hansa.privacy.statement_record.Statement`.
 """
 
 from __future__ import annotations
@@ -41,8 +32,7 @@ class Disclosure(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         tag: the class's wire tag.
         small: whether the message has no tensors, whose size would depend on the model, the data or the settings.
         sender_roles: the sending roles.
-        content_kind: what the message holds. This and ``sender_roles`` are unset if 0.6.0 or earlier stored it; see
-            :meth:`hansa.privacy.statement_record.Statement.list_disclosures`.
+        content_kind: what the message holds.
     """
 
     receiver: str
@@ -59,9 +49,9 @@ class Disclosure(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
 
 
 class StatementFields(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The fields of a privacy statement, in the order of their generations."""
+    """The fields of a privacy statement."""
 
-    # Generation 1: prose
+    # Prose
 
     method: str
     """A short description of the protocol."""
@@ -78,7 +68,7 @@ class StatementFields(msgspec.Struct, frozen=True, forbid_unknown_fields=True, o
     settings: dict[str, Any]
     """The plan with all defaults filled in."""
 
-    # Generation 2: claims
+    # Claims
 
     dp: tuple[DPClaim, ...] = ()
     """The DP guarantees of this run alone."""
@@ -96,10 +86,10 @@ class StatementFields(msgspec.Struct, frozen=True, forbid_unknown_fields=True, o
     The data versions among them (:mod:`.data_versions`) are kept for reference, and link no runs.
     """
 
-    # Generation 3: facts
+    # Facts
 
     facts: tuple[Fact, ...] | None = None
-    """The names of the yes-or-no properties that hold for the run; None in an earlier generation."""
+    """The names of the yes-or-no properties that hold for the run; None if they have not been derived."""
     leaks: tuple[str, ...] = ()
     """What each party can learn in this run, as clauses with the worst first."""
     leak_remedy: str = ""

@@ -10,9 +10,6 @@ without the plan's libraries. A node shows it to the owner who approves a run, a
 - A *claim* is one DP guarantee: an epsilon and a delta for a unit, such as a client or an example.
 - An *ancestor* is an earlier run or a model file on which the run builds. A *model guarantee* composes a claim with those of
   the ancestors, since the final model has seen their data too.
-
-A statement that release 0.6.0 or an earlier one stored has sentences in place of facts. The properties therefore read the
-newer fields through :meth:`Statement.upgrade`, and callers need not know how old a statement is.
 """
 
 from __future__ import annotations
@@ -26,8 +23,6 @@ from hansa.core.privacy.claim import PUBLIC_NOISE, DPClaim
 from hansa.core.privacy.construction import MATURITY_LABELS
 from hansa.core.privacy.facts import Fact
 from hansa.core.privacy.threat_model import THE_SERVER
-from hansa.migrations import statements as former_statements
-from hansa.migrations.statement_facts import add_facts
 from hansa.privacy.data_versions import is_data_version
 from hansa.privacy.lineage import (
     Ancestor,
@@ -49,27 +44,6 @@ _WITH_ANCESTORS: Final = ". That is for this run alone. With its ancestors: "
 class Statement(StatementFields, frozen=True):
     """A plan's privacy statement. :class:`~hansa.privacy.statement_fields.StatementFields` describes its fields."""
 
-    # Statements of earlier releases
-
-    def upgrade(self) -> Statement:
-        """Return the statement with all of today's fields, whichever release has stored it."""
-        return add_facts(self) if self._predates_facts else self
-
-    @property
-    def _predates_facts(self) -> bool:
-        """Whether 0.6.0 or an earlier release stored the statement."""
-        return self.facts is None
-
-    @property
-    def _has_only_prose(self) -> bool:
-        """Whether the statement has neither facts nor claims, so that only ``guarantee`` can tell of DP, as in 0.2.0."""
-        return self._predates_facts and not self.dp
-
-    @property
-    def has_former_replace_one_claim(self) -> bool:
-        """Whether this is a statement of 0.2.0, which has no ``dp``, whose guarantee is under replace-one adjacency."""
-        return self._has_only_prose and former_statements.REPLACE_ONE in self.guarantee
-
     # The plan
 
     @property
@@ -84,18 +58,12 @@ class Statement(StatementFields, frozen=True):
 
     # What the parties learn
 
-    def list_disclosures(self) -> tuple[Disclosure, ...]:
-        """Return the disclosures, each with its ``sender_roles`` and its ``content_kind``."""
-        return self.upgrade().disclosures
-
     @property
     def effects(self) -> list[str]:
         """What each of the ``protections`` does, without those that do nothing in this plan."""
-        idle_positions = self.upgrade().idle_protections
-
         effects = []
         for position, (_name, effect) in enumerate(self.protections):
-            if position not in idle_positions:
+            if position not in self.idle_protections:
                 effects.append(effect)
         return effects
 
@@ -108,19 +76,18 @@ class Statement(StatementFields, frozen=True):
 
     @property
     def exposure(self) -> list[str]:
-        """What each party can learn in this run, as clauses with the worst first; empty if 0.5.0 or earlier stored it."""
-        return list(self.upgrade().leaks)
+        """What each party can learn in this run, as clauses with the worst first."""
+        return list(self.leaks)
 
     @property
     def exposure_among_many(self) -> list[str]:
         """The :attr:`exposure` of a run that is known to have more than two sites."""
-        upgraded = self.upgrade()
-        return [leak for leak in upgraded.leaks if leak not in upgraded.two_site_leaks]
+        return [leak for leak in self.leaks if leak not in self.two_site_leaks]
 
     @property
     def remedy(self) -> str:
         """What would protect the records from every party, as a noun phrase; empty if none is needed or offered."""
-        return self.upgrade().leak_remedy
+        return self.leak_remedy
 
     def summarize_exposure(self, *, on_hub: bool) -> list[str]:
         """Return a sentence on the worst exposure, and one on its remedy, if any. ``on_hub`` says that the hub is the server."""
@@ -139,8 +106,7 @@ class Statement(StatementFields, frozen=True):
     # Facts
 
     def _has(self, fact: Fact) -> bool:
-        facts = self.upgrade().facts or ()
-        return fact in facts
+        return fact in (self.facts or ())
 
     @property
     def protects(self) -> bool:
@@ -213,24 +179,18 @@ class Statement(StatementFields, frozen=True):
     @property
     def own_guarantee(self) -> str:
         """The part of ``guarantee`` that describes this run alone."""
-        return self.upgrade().guarantee_alone or self.guarantee
+        return self.guarantee_alone or self.guarantee
 
     @property
     def _claims(self) -> tuple[DPClaim, ...] | None:
-        """The run's own DP claims in any generation of the format; empty if it has no DP, and None if that is unknown."""
-        # Only 0.2.0 kept its claims in prose, and it stored neither field. If either is set, ``dp`` lists every claim.
+        """The run's own DP claims; empty if it has no DP, and None if that is unknown."""
         if self.dp or self.fingerprints:
             return self.dp
-
-        if self._predates_facts:
-            return former_statements.parse_claims(self.own_guarantee)
         return () if self.denies_dp else None
 
     @property
     def hides_participation(self) -> bool:
         """Whether client-level DP protects the fact that a party took part."""
-        if self._has_only_prose:
-            return former_statements.ADDS_OR_REMOVES_PARTY in self.guarantee
         return any(claim.unit == "client" and claim.adjacency == "add/remove" for claim in self.dp)
 
     @property
@@ -282,16 +242,14 @@ class Statement(StatementFields, frozen=True):
         if not composed:
             return replace(linked, guarantee=own_guarantee, guarantee_alone="")
 
-        # An earlier generation must not gain a field of a later one. `upgrade` recovers this one from `guarantee`.
-        guarantee_alone = "" if self._predates_facts else own_guarantee
-        return replace(linked, guarantee=own_guarantee + _WITH_ANCESTORS + composed, guarantee_alone=guarantee_alone)
+        return replace(linked, guarantee=own_guarantee + _WITH_ANCESTORS + composed, guarantee_alone=own_guarantee)
 
     def pass_on(self, name: str, key: str, fingerprints: Collection[str] = ()) -> tuple[Ancestor, ...]:
         """Return the ancestors that a later run inherits: this run's ancestors, followed by this run itself.
 
         Args:
             name, key: this run's name and :attr:`Ancestor.key`.
-            fingerprints: identify this run's data if the statement is of 0.2.0, which has none.
+            fingerprints: identify this run's data if the statement has none of its own.
         """
         # Data versions name the sites, and model files are shared, so they are omitted if participation is private.
         own_fingerprints = self.fingerprints

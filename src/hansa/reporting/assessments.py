@@ -22,7 +22,7 @@ SPLITS: Final[Mapping[Source, str]] = {"parties": "party", "guest": "test", "uns
 
 
 def list_assessments(run: SavedRun) -> list[Assessment]:
-    """Return :func:`select_assessments` for a run folder, which may be that of an earlier release."""
+    """Return :func:`select_assessments` for a run folder."""
     assessments = read_assessments(run.status)
     if not assessments:
         is_vertical = facts.get_kind(run).layout == "vertical"
@@ -75,7 +75,7 @@ def _add_stated_metrics(assessment: Assessment, metrics: Mapping[str, float]) ->
 def _withhold_noisy_figures(assessment: Assessment) -> Assessment:
     """Return only the interval of an evaluation that is too noisy, so that no summary, chart or table shows its figures.
 
-    The run's record keeps them. They are withheld here, because the hub that computed them may be of an earlier release.
+    The run's record may still have them.
     """
     if not assessment.is_too_noisy:
         return assessment

@@ -164,7 +164,7 @@ def get_status(run: SavedRun) -> str:
 
 
 def has_started(run: SavedRun) -> bool | None:
-    """Return whether any program of the run was started; None if a hub of 0.2.0 left that open."""
+    """Return whether any program of the run was started; None if its folder does not say."""
     if run.virtual or run.records or run.traffic or get_status(run) == "completed":
         return True
     started = run.table("deployment").get("started")

@@ -40,7 +40,7 @@ def render_headline(run: SavedRun, assessments: Sequence[Assessment]) -> Markup:
 
 
 def _render_figures(run: SavedRun, assessment: Assessment) -> Markup:
-    """Render the table that a paper prints. An assessment of an earlier release or with DP noise lacks its figures."""
+    """Render the table that a paper prints. An assessment that was derived from a confusion matrix, or has DP noise, lacks its figures."""
     if not assessment.people:
         return EMPTY
 

@@ -42,7 +42,7 @@ class PrivacyCost(msgspec.Struct, frozen=True, kw_only=True):
         obstacle: why nothing was compared or, if there are results, why ``other_noise`` is missing, as a clause.
         scores: the metrics of a script's private model, averaged over the sites by their test examples.
         scored_sites, scored_examples: how many sites and test examples those metrics cover.
-        starter_model, noise: those of :class:`~hansa.plan.without_dp.Alternatives`; empty in a record of 0.7.0 or earlier.
+        starter_model, noise: those of :class:`~hansa.plan.without_dp.Alternatives`; empty if they were not recorded.
         other_noise: the results with shared noise if the plan has each site's own, or the reverse.
     """
 

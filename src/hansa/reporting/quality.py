@@ -1,6 +1,6 @@
 """What the summaries and the report say first about a model: its held-out quality, and whether it beats a constant.
 
-The figures are those of the run's assessments. Scripts and earlier releases give none, so the last round's metrics stand in.
+The figures are those of the run's assessments. Where it has none, as with a script, the last round's metrics stand in.
 """
 
 from __future__ import annotations
@@ -257,7 +257,7 @@ def qualify_site_mean(metric: str, assessments: Iterable[Assessment] = ()) -> st
     >>> qualify_site_mean("party_roc_auc"), qualify_site_mean("party_accuracy")
     (' (mean over sites)', '')
     """
-    # Earlier releases had pooled curves without an interval, and reported the mean beside them.
+    # Beside a pooled curve without an interval, the reported figure is the mean over the sites.
     pooled = {f"{SPLITS[each.source]}_roc_auc" for each in assessments if each.interval is not None}
     is_pooled = "pooled_" in metric or metric in pooled
     is_site_auc = get_split(metric) == "party" and metric.endswith("_auc")

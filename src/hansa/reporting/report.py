@@ -5,7 +5,7 @@ participants, the guarantee and the cost. Messages and settings are folded. The 
 resources, and party and plan names are always escaped.
 
 The console shows the same sections live. It passes ``at``, the URL prefix of the run's pages, which is empty for the
-static report. A folder may be incomplete or from an earlier release, so :mod:`hansa.reporting.facts` derives what the
+static report. A folder may be incomplete, so :mod:`hansa.reporting.facts` derives what the
 sections state. In particular, ``facts.has_started`` is None if that is unknown, and so is compared with ``is False``.
 """
 

@@ -201,7 +201,7 @@ def _run_trials(trials: list[Trial], runner: TrialRunner, watch: Callable[[Trial
 
 
 def _charge_labels(trial: Trial, runner: TrialRunner) -> Trial:
-    """Charge a stored trial its ``label_epsilon``, which 0.2.0 did not record."""
+    """Charge a stored trial that has no epsilon with the one of its plan."""
     claim = None if trial.epsilon else runner.find_claim(trial)
     ran = holds_run(runner.folder / f"trial-{trial.number}")
     if claim is not None and ran:

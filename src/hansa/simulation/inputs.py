@@ -96,7 +96,7 @@ def read_earlier_run(plan: Plan, name: str, folder: Path, role_data: Mapping[str
     """Return the states that the run in ``folder`` provides for the input ``name``."""
     model_path = folder / model_file.FILE
 
-    # Fetched runs and those of 0.1.0 have a model, but no states.
+    # A folder may have a model but no states, as that of a fetched run does.
     if name in ("model", "layers") and model_path.is_file() and not (folder / party_states.FILE).exists():
         states = distribute_model(plan, model_file.load_initial_model(model_path), role_data)
         return replace(states, folder=folder)

@@ -13,7 +13,7 @@ import logging
 import tempfile
 import uuid
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, final
@@ -174,8 +174,8 @@ def _assign_run_id(root: Path, resume: bool) -> str:
     """
     path = root / _RUN_ID_FILE
     if resume:
-        # Releases before 0.4.0 stored none, and gave every simulation the default.
-        return path.read_text() if path.exists() else RunContext().id
+        with suppress(FileNotFoundError):  # the user may have deleted the sites' folders
+            return path.read_text()
 
     run_id = f"simulation-{uuid.uuid4().hex[:16]}"
     root.mkdir(parents=True, exist_ok=True)

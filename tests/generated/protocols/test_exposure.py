@@ -91,7 +91,7 @@ def test_no_fact_depends_on_a_sentence(name, tmp_path):
     def list_facts(record):
         flags = [key for key, member in vars(Statement).items() if isinstance(member, property)]
         facts = {key: value for key in flags if isinstance(value := getattr(record, key), bool)}
-        contents = [(each.sender_roles, each.content_kind) for each in record.list_disclosures()]
+        contents = [(each.sender_roles, each.content_kind) for each in record.disclosures]
         return facts, contents, record.exposure, len(record.effects), record.rating
 
     assert list_facts(reworded) == list_facts(stated)

@@ -68,7 +68,7 @@ class DPClaim(msgspec.Struct, frozen=True, omit_defaults=True):
         releases: the mechanism behind ``epsilon``; None if it is not Gaussian or differs between the parties.
         exclusions: the outputs of the run that ``epsilon`` does not cover, each as a noun phrase.
         metric_exclusions: those of the ``exclusions`` that concern only a party which reports its test metrics.
-        noise_source: who adds the noise; None in a claim of 0.6.0 or earlier, and in a plugin's that does not say.
+        noise_source: who adds the noise; None if the claim does not say.
         is_per_round: whether ``epsilon`` covers one round, because the run has no round limit.
         has_public_noise: whether the noise follows from a seed, as in a simulation. The claim then describes what the
             plan would guarantee on nodes, and does not hold for this run.

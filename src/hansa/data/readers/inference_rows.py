@@ -11,7 +11,7 @@ A dataset's *recipe* describes this preprocessing. It is plain data, so that it 
 ``declared_fills``  the columns whose ``fill`` comes from a codebook, not from the rows
 ``imputes_partly``  true if the sites imputed with their own means, so that only some columns have a ``fill``
 ``complete``        the numeric columns that are known to have had no empty cell in training
-``durations``       ``hours``; see :mod:`~hansa.data.readers.earlier_recipes` for a recipe without it
+``durations``       ``hours``; see :mod:`~hansa.data.readers.time_units` for a recipe without it
 ``layout``          the CSV dialect
 ``formats``         the reader options of another table format, by scheme
 ``detected``        the layout and value formats detected in each file; see :mod:`~hansa.data.readers.detection.record`

@@ -17,9 +17,10 @@ from hansa.data.readers.detection.evidence import ColumnFormat, Evidence
 from hansa.data.readers.detection.names import match_columns
 from hansa.data.readers.detection.numbers import DECIMAL_MARKS
 from hansa.data.readers.detection.record import build_record, get_formats, require_same_units
-from hansa.data.readers.earlier_recipes import list_unitless_columns, warn_of_hours
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.time_units import warn_of_hours
+from hansa.migrations.recipes import list_unitless_columns
 
 
 def list_named_columns(options: TableOptions) -> dict[str, None]:

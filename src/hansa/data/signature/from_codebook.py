@@ -1,7 +1,7 @@
 """The signature of a networked run, reconstructed from the plan's codebook, for runs that have no schema.
 
-Nodes before release 0.4.0 disclose only digests of their column names and encodings, and hubs have stored such runs. The functions here therefore search: they build
-candidate signatures from the codebook, over the encodings, column orders and class lists that are possible, and return
+Of such a run, the hub knows only digests of the parties' column names and encodings. The functions here therefore search: they
+build candidate signatures from the codebook, over the encodings, column orders and class lists that are possible, and return
 the first that has the parties' digests. This succeeds if the codebook lists every feature column and the classes, and
 nothing was fitted on rows.
 """
@@ -16,9 +16,9 @@ from typing import Any, Final
 from hansa.config import schema
 from hansa.data import codebook as codebooks
 from hansa.data.codebook import CodebookEntry
-from hansa.data.readers.earlier_recipes import TIME_UNITS
 from hansa.data.readers.encoding.columns import identify_encoding
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.time_units import TIME_UNITS
 from hansa.data.signature.affine import list_features
 from hansa.data.signature.digests import digest_codes, digest_encoding, digest_names
 

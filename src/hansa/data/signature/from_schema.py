@@ -12,9 +12,9 @@ from hansa.core.table.run_schema import ColumnSchema, RunSchema, find_embedding
 from hansa.data.codebook import CodebookEntry
 from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.detection.record import get_formats
-from hansa.data.readers.earlier_recipes import TIME_UNITS
 from hansa.data.readers.encoding.columns import identify_encoding
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.time_units import TIME_UNITS
 from hansa.data.readers.value_format import ValueFormat
 from hansa.data.signature.affine import list_columns, list_features
 from hansa.data.signature.signature import Signature
@@ -117,7 +117,7 @@ def _build_options(schema: RunSchema, columns: dict[str, ColumnSchema]) -> Table
     )
 
     # The sites' means stay with them, and the mean of the new rows would make one prediction depend on the others.
-    # Earlier releases would use that mean under missing=mean, so they read missing=drop, and ignore ``imputes_partly``.
+    # The recipe therefore says missing=drop, and ``imputes_partly`` marks that some columns are filled all the same.
     missing = "drop" if _list_unfilled(schema) else schema.missing
     is_partial = any(column.levels is not None and column.levels.is_partial for column in schema.columns)
     return TableOptions(

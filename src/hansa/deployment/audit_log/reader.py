@@ -7,7 +7,7 @@ specifies the format.
 
 Error messages call a head that was recorded elsewhere *noted*. A *torn* line is a last line that a crash cut short.
 
-Hansa 0.1.0 wrote a *legacy* format 1, whose head is the hash of its last line. An upgrade keeps that log as an
+A signed log cannot be converted. One of format 1, whose head is the hash of its last line, therefore stays as an
 *archive* next to the new one, whose first record names the archive's head and SHA-256. :func:`verify`, :func:`records`
 and :func:`summary` cover both.
 """
@@ -41,7 +41,7 @@ from hansa.deployment.identity.certificates import read_undated
 from hansa.deployment.process.disk import is_full, reason
 from hansa.deployment.process.formats import require_format
 from hansa.errors import AuditError, IdentityError, StoreError
-from hansa.migrations.home import audit_log as legacy
+from hansa.migrations import audit_log as format_1
 
 MAX_LINE: Final = 1 << 16
 """Maximum size of a record, in bytes."""
@@ -143,24 +143,24 @@ def verify(path: Path, head: Head | None = None, *, signer: Ed25519PublicKey | N
         AuditError: the log was modified; the message names the first bad line.
         StoreError: the log cannot be read.
     """
-    if is_legacy(path):
+    if has_format_1(path):
         return _verify_before_upgrade(path, head, signer)
 
-    legacy_count = 0
+    archived_count = 0
     archive = _find_verified_archive(path)
     if archive is not None:
-        archive_head, contains_head = verify_legacy(archive, head, signer, complete_lines_size(archive))
-        legacy_count = archive_head.n
+        archive_head, contains_head = verify_format_1(archive, head, signer, complete_lines_size(archive))
+        archived_count = archive_head.n
         if contains_head:  # it was noted before the upgrade, so it says nothing about the current log
             head = None
 
-    return legacy_count + _verify_current(path, head, signer)
+    return archived_count + _verify_current(path, head, signer)
 
 
 def _verify_before_upgrade(path: Path, head: Head | None, signer: Ed25519PublicKey | None) -> int:
     """Do the work of :func:`verify` for a log that still has format 1."""
     require_unsigned(path)
-    last_head, contains_head = verify_legacy(path, head, signer)
+    last_head, contains_head = verify_format_1(path, head, signer)
 
     require_reached(path, last_head.n, head, "noted")
     if head is not None and not contains_head:
@@ -198,7 +198,7 @@ def find_unsigned(path: Path, signer: Ed25519PublicKey) -> list[tuple[int, int]]
     Raises:
         AuditError, StoreError: as :func:`verify`.
     """
-    if is_legacy(path):
+    if has_format_1(path):
         return []
 
     ranges = []
@@ -295,8 +295,8 @@ def read_head(path: Path) -> Head:
         AuditError: as :func:`verify`.
         StoreError: the log cannot be read.
     """
-    if is_legacy(path):
-        head, _ = verify_legacy(path)
+    if has_format_1(path):
+        head, _ = verify_format_1(path)
         return head
     return Head.of(MerkleTree(line for _, line in read(path)))
 
@@ -353,12 +353,12 @@ def entries(path: Path, runs: Collection[str]) -> dict[tuple[str, str], list[byt
     return by_party
 
 
-def is_legacy(path: Path) -> bool:
+def has_format_1(path: Path) -> bool:
     """Return whether a log exists and has format 1."""
-    return _read_opening_fields(path).get("format") == legacy.FORMAT
+    return _read_opening_fields(path).get("format") == format_1.FORMAT
 
 
-def verify_legacy(
+def verify_format_1(
     path: Path, noted: Head | None = None, signer: Ed25519PublicKey | None = None, end: int | None = None
 ) -> tuple[Head, bool]:
     """Verify a log of format 1 up to byte ``end``; return its head, and whether it contains the ``noted`` one.
@@ -369,7 +369,7 @@ def verify_legacy(
     """
     head = Head(0, ZERO_HASH)
     contains_noted = False
-    for record, line in legacy.verify_checkpoints(path, read(path, end), signer):
+    for record, line in format_1.verify_checkpoints(path, read(path, end), signer):
         head = Head(record.n, line_hash(line))
         contains_noted = contains_noted or head == noted
 
@@ -379,7 +379,7 @@ def verify_legacy(
 def require_unsigned(path: Path) -> None:
     """Check that a log of format 1 has not replaced a later one, whose signed head would still be beside it.
 
-    A head of one record is that of an interrupted upgrade, or of a failed start of 0.2.0, and signs no event.
+    A head of one record is that of an interrupted upgrade or of a failed start, and signs no event.
 
     Raises:
         AuditError: the signed head of a later log is beside it.
@@ -392,7 +392,7 @@ def require_unsigned(path: Path) -> None:
     size = read_checkpoint(note).size
     if size > 1:
         raise AuditError(
-            f"{path} is a log of Hansa 0.1.0, but {HEAD_FILE} signs a later log of {format_count(size, 'record')}; "
+            f"{path} is a log of format 1, but {HEAD_FILE} signs a later log of {format_count(size, 'record')}; "
             f"put that log back, or move {HEAD_FILE} away"
         )
 
@@ -431,7 +431,7 @@ def _read_opening_fields(path: Path) -> dict[str, Any]:
 def _find_verified_archive(path: Path) -> Path | None:
     """Return the format 1 log that a log continues, if any, after comparing it with the recorded SHA-256."""
     digest = _read_opening_fields(path).get("continues_sha256")
-    archive = path.with_name(legacy.ARCHIVE)
+    archive = path.with_name(format_1.ARCHIVE)
     if digest is None:
         return None
 
@@ -522,8 +522,8 @@ def signed_note(path: Path) -> str:
         AuditError: there is none.
         StoreError: it cannot be read.
     """
-    if is_legacy(path):
-        raise AuditError(f"{path} is a log of Hansa 0.1.0 and has no signed head; start its hub or node to upgrade it")
+    if has_format_1(path):
+        raise AuditError(f"{path} is a log of format 1 and has no signed head; start its hub or node to upgrade it")
 
     require_supported(path)
     file = path.with_name(HEAD_FILE)

@@ -44,7 +44,7 @@ from hansa.deployment.audit_log.reader import (
     complete_lines_size,
     get_origin,
     get_tree_head,
-    is_legacy,
+    has_format_1,
     line_hash,
     read,
     read_signed,
@@ -53,7 +53,7 @@ from hansa.deployment.audit_log.reader import (
     require_supported,
     require_unsigned,
     store_error,
-    verify_legacy,
+    verify_format_1,
 )
 from hansa.deployment.identity.files import write_private
 from hansa.deployment.process.disk import sync
@@ -135,8 +135,8 @@ class AuditLog:
         opener: Callable[[Path], LogFile] = _open,
         opening: Mapping[str, object] | None = None,
     ) -> None:
-        if is_legacy(path):
-            raise AuditError(f"{path} is a log of Hansa 0.1.0; start its hub or node to upgrade it")
+        if has_format_1(path):
+            raise AuditError(f"{path} is a log of format 1; start its hub or node to upgrade it")
 
         require_supported(path)
         self.path = path
@@ -432,9 +432,9 @@ def require_openable(path: Path, signer: Ed25519PublicKey) -> None:
         AuditError: the log was modified, truncated or restarted.
         StoreError, OSError: it cannot be read.
     """
-    if is_legacy(path):
+    if has_format_1(path):
         require_unsigned(path)
-        verify_legacy(path, signer=signer, end=complete_lines_size(path))
+        verify_format_1(path, signer=signer, end=complete_lines_size(path))
     else:
         require_supported(path)
         _read_verified(path, signer)

@@ -141,7 +141,9 @@ class DataBudgets:
         for run in self._table.list_budgeted():
             described = runs.described(run)
             statement = described.statement if described else None
-            if statement is not None and statement.has_former_replace_one_claim:
+            if statement is not None and any(
+                claim.adjacency == "replace-one" and not claim.mechanism for claim in statement.dp
+            ):
                 self._table.mark_replace_one(run)
 
         self.query_history.resolve_earlier_queries()

@@ -28,7 +28,7 @@ from hansa.deployment.machine import staging
 from hansa.deployment.machine.settings import load_hub, load_node
 from hansa.deployment.process.disk import reason, sync
 from hansa.errors import AuditError, HansaError, StoreError
-from hansa.migrations.home.audit_log import ARCHIVE
+from hansa.migrations.audit_log import ARCHIVE
 from hansa.migrations.home.schema import is_legacy_database
 
 
@@ -54,7 +54,7 @@ def upgrade_home(home: Path, now: float, *, restoring: bool = False) -> bool:
             return False
 
         staging.recover(home)
-        legacy = is_legacy_database(database) or reader.is_legacy(home / reader.LOG_FILE)
+        legacy = is_legacy_database(database) or reader.has_format_1(home / reader.LOG_FILE)
         if legacy:
             with staging.staging_folder(home) as folder:
                 try:
@@ -84,7 +84,7 @@ def recover_upgrade(home: Path, kind: str) -> None:
 
 def needs_upgrade(home: Path) -> bool:
     """Return whether the next start of a hub or a node converts this home; it may be running meanwhile."""
-    return staging.is_interrupted(home) or reader.is_legacy(home / reader.LOG_FILE)
+    return staging.is_interrupted(home) or reader.has_format_1(home / reader.LOG_FILE)
 
 
 def _convert(credentials: Credentials, database: Path, folder: Path, now: float, restoring: bool) -> list[str]:
@@ -95,7 +95,7 @@ def _convert(credentials: Credentials, database: Path, folder: Path, now: float,
 
     log_files: list[str] = []
     log = credentials.home / reader.LOG_FILE
-    if reader.is_legacy(log):
+    if reader.has_format_1(log):
         log_files = _continue_legacy_log(log, folder, credentials.sealing.sign, now)
     elif log.exists():  # 0.2.0 began it after the old one was moved away
         require_openable(log, credentials.sealing.sign.public_key())
@@ -134,7 +134,7 @@ def _continue_legacy_log(path: Path, folder: Path, key: Ed25519PrivateKey, now: 
         StoreError, OSError: a file cannot be read or written.
     """
     reader.require_unsigned(path)
-    head, _ = reader.verify_legacy(path, signer=key.public_key(), end=reader.complete_lines_size(path))
+    head, _ = reader.verify_format_1(path, signer=key.public_key(), end=reader.complete_lines_size(path))
     digest = hash_file(path)
     archive = path.with_name(ARCHIVE)
     if archive.exists() and hash_file(archive) != digest:

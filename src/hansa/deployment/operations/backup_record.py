@@ -6,7 +6,7 @@ import contextlib
 import time
 from pathlib import Path
 
-from hansa.deployment.audit_log.reader import LOG_FILE, is_legacy
+from hansa.deployment.audit_log.reader import LOG_FILE, has_format_1
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.client import ask, credentials_at
 from hansa.deployment.identity.credentials import Credentials
@@ -30,7 +30,7 @@ def record_backup(home: Path) -> None:
     recover_upgrade(home, credentials.identity.kind)
     if not path.exists():
         return  # a user's home, or a machine that never ran
-    if is_legacy(path):
+    if has_format_1(path):
         return  # a backup must leave a home of 0.1.0 usable by that release
 
     try:
@@ -50,7 +50,7 @@ def mark_backup(home: Path) -> None:
     """Note that a backup of ``home`` has succeeded. A home that cannot be written is still backed up."""
     with contextlib.suppress(OSError):
         log = home / LOG_FILE
-        if log.exists() and is_legacy(log):
+        if log.exists() and has_format_1(log):
             return  # a backup must leave a home of 0.1.0 as it is
 
         (home / _LAST_BACKUP).touch(mode=0o600)

@@ -11,11 +11,14 @@ from collections.abc import Callable, Collection
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from hansa.core.message import Message, decode, from_fields, open_fields, tag_in
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import MalformedMessage
+from hansa.migrations.home.summaries import complete_summary, infer_row_dependence, upgrade_plan_description
+from hansa.migrations.statements import upgrade_statement
 
 _FORMER_OFFERS: Final = (
     "hansa.control.offer/1",
@@ -44,7 +47,14 @@ def read_start(frame: bytes) -> Start:
 
 def read_description(frame: bytes) -> Described:
     """Decode a plan's stored description, or raise ``MessageError`` if it is damaged."""
-    return _read(frame, Described, [Described.tag], lambda fields: _upgrade_summary(fields["summary"]))
+    described = _read(frame, Described, [Described.tag], lambda fields: _upgrade_summary(fields["summary"]))
+    described = upgrade_plan_description(described)
+    return replace(
+        described,
+        summary=complete_summary(described.summary),
+        row_dependence=described.row_dependence or infer_row_dependence(described),
+        statement=None if described.statement is None else upgrade_statement(described.statement),
+    )
 
 
 def _read[M: Message](

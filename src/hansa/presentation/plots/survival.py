@@ -190,7 +190,7 @@ def _has_events_only_at_its_times(answer: AnswerView, kind: _Curve, prefix: str)
 
     It is if each change is that of the new events among the rows at risk at that time, S_(j-1) d_j / n_j.
     """
-    if f"{prefix}events" not in answer.names:  # Answers of releases before 0.4.0 do not tell.
+    if f"{prefix}events" not in answer.names:  # An answer without these columns does not tell.
         return True
 
     lines = answer.get_matrix([prefix + name for name in (kind.column, "events", "at_risk")])

@@ -78,7 +78,7 @@ def _locate(record: RoundRecord, axis: str, run: SavedRun) -> float:
         )
     if record.traffic is None:
         raise ConfigError(
-            f"{run.folder} does not record its bytes by round, as is the case for networked runs, secret client sampling and"
-            " releases before 0.4.0; plot against round, and list the total as the metric 'bytes'"
+            f"{run.folder} does not record its bytes by round, as is the case for networked runs and secret client"
+            " sampling; plot against round, and list the total as the metric 'bytes'"
         )
     return record.traffic

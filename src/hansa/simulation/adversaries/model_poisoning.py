@@ -218,11 +218,7 @@ class Corruption(ClientStage[Update, Update]):
         if self.momentum is None:
             return updates
 
-        # A run of an earlier release may have tracked other parties, whose momentum does not apply.
-        previous = None
-        if state_key in state and state[state_key].array.shape == updates.shape:
-            previous = state[state_key].array
-
+        previous = state[state_key].array if state_key in state else None
         updates = self.momentum.apply_momentum(previous, updates)
         new_state[state_key] = Tensor(updates)
         return updates

@@ -134,7 +134,7 @@ class Determinants:
 
         if settings.node:  # otherwise the checker follows from the plan and the data
             table["node"] = asdict(self.checker) if self.checker else {}
-            if self.checker and self.checker.rules.check_implied_counts:  # so that the manifests of 0.5.0 still match
+            if self.checker and self.checker.rules.check_implied_counts:  # a manifest omits these two defaults
                 del table["node"]["rules"]["check_implied_counts"]
         if self.owner_requests:
             table["asked"] = {party: _digest_messages(requests) for party, requests in self.owner_requests.items()}

@@ -82,8 +82,8 @@ class Evidence:
         declared: each column's categories, if a codebook or the recipe lists them.
         unread: the columns that are not read as numbers or dates.
         recorded: at inference, each column's format in training; otherwise None.
-        unitless: at inference with an earlier release's model, the numeric columns that may have been dates or durations
-            in training; see :func:`hansa.data.readers.earlier_recipes.list_unitless_columns`.
+        unitless: at inference, the numeric columns that may have been dates or durations in training; see
+            :mod:`hansa.data.readers.time_units`.
     """
 
     table: RawTable | None = None

@@ -21,7 +21,6 @@ from hansa.data.codebook import EMPTY_ENTRY, CodebookEntry
 from hansa.data.readers import column_types
 from hansa.data.readers.categorical_columns import label_declared
 from hansa.data.readers.column_source import Column
-from hansa.data.readers.earlier_recipes import TIME_UNITS
 from hansa.data.readers.encoding.codebook_mismatch import index_listed
 from hansa.data.readers.encoding.columns import (
     MISSING_CATEGORY,
@@ -37,6 +36,7 @@ from hansa.data.readers.encoding.provenance import Provenance, Rows
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_evidence import attach_evidence, require_recorded_units
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.time_units import TIME_UNITS
 from hansa.errors import DataError, join_names, nearest
 
 

@@ -20,10 +20,10 @@ from hansa.data.read_context import ReadContext
 from hansa.data.readers import limits
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.cells.typed import TypedCells, format_duration, to_duration
-from hansa.data.readers.earlier_recipes import is_unitless, warn_of_seconds
 from hansa.data.readers.raw_table import RawTable, make_empty_table
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.time_units import is_unitless, warn_of_seconds
 from hansa.errors import DataError, MissingExtra
 
 

@@ -24,7 +24,6 @@ from hansa.data.readers import limits
 from hansa.data.readers.cells.typed import attach_labels, format_cell
 from hansa.data.readers.detection.categories import match_names
 from hansa.data.readers.detection.encoding import Guess, guess_code_page
-from hansa.data.readers.earlier_recipes import is_unitless, reject_time_format
 from hansa.data.readers.formats.columns import build_table, import_library
 from hansa.data.readers.formats.time_formats import TimeFormat, classify_format, convert_counts, strip_width
 from hansa.data.readers.known_words import list_known_words
@@ -32,6 +31,7 @@ from hansa.data.readers.raw_table import FileLayout, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.time_units import is_unitless, reject_time_format
 from hansa.data.readers.value_labels import apply_labels, look_up_codes, uses_labels
 from hansa.errors import DataError
 

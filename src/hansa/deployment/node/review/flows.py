@@ -43,7 +43,7 @@ _TO_DEVICES: Final = (
 
 
 def list_senders(disclosure: Disclosure) -> set[str]:
-    """Return the roles that send one of :meth:`Statement.list_disclosures`."""
+    """Return the roles that send one of a statement's disclosures."""
     return set(disclosure.sender_roles or ())
 
 
@@ -270,9 +270,7 @@ def _list_local_roles(facts: RunFacts) -> set[str]:
 
 def _list_run_disclosures(statement: Statement, facts: RunFacts) -> list[Disclosure]:
     """Return the disclosures of all roles, without the test metrics if this node reports none."""
-    return [
-        each for each in statement.list_disclosures() if facts.reports_metrics or each.content_kind != "test metrics"
-    ]
+    return [each for each in statement.disclosures if facts.reports_metrics or each.content_kind != "test metrics"]
 
 
 def _is_elsewhere(role: str, facts: RunFacts) -> bool:

@@ -14,7 +14,6 @@ from functools import lru_cache
 from typing import Any, Final, final
 
 import msgspec
-from msgspec import structs
 
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import encode
@@ -27,7 +26,6 @@ from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body, Described
 from hansa.migrations.home import reasons
 from hansa.migrations.home.control_messages import read_description
-from hansa.migrations.home.summaries import complete_summary, infer_row_dependence, upgrade_plan_description
 
 ACTIVE: Final = ("joining", "running")
 """The states in which a run occupies machines."""
@@ -435,9 +433,7 @@ def _find_end_of_page(sizes: Sequence[tuple[int, int]], after: int) -> int:
 @lru_cache(maxsize=16)
 def decode_description(frame: bytes) -> Described:
     """Decode a plan's description. Cached, because a hub or node reads a run's record several times per round."""
-    described = upgrade_plan_description(read_description(frame))
-    row_dependence = described.row_dependence or infer_row_dependence(described)
-    return structs.replace(described, summary=complete_summary(described.summary), row_dependence=row_dependence)
+    return read_description(frame)
 
 
 def _decode_seat(

@@ -10,14 +10,13 @@ from hansa.learners.torch.global_rng import seed_from
 from hansa.learners.torch.model.exchange import read_params
 from hansa.learners.torch.model.fingerprint import (
     compute_fingerprint,
-    has_tensor_digest,
     lacks_weights_digest,
     require_same_frozen,
 )
-from hansa.learners.torch.model.legacy_lora import LegacyLoRA
 from hansa.learners.torch.model.loading import ModelSpec, build
 from hansa.learners.torch.model.lora import LoRA
 from hansa.learners.torch.model.module import LRUCache, get_frozen_seed
+from hansa.migrations.lora import select_factory as select_factory  # noqa: PLC0414 - every engine builds its module by it
 
 _VERIFIED = LRUCache(16)
 
@@ -26,13 +25,6 @@ def init_lora(model: LoRA, rng: Key) -> Params:
     """Return fresh adapters, without loading the base."""
     seed = seed_from(rng)
     return read_params(build(model.build_without_base, None, seed), seed)
-
-
-def select_factory(model: ModelSpec, layout: Layout) -> ModelSpec:
-    """Return ``model`` as the release that wrote ``layout`` built it."""
-    if isinstance(model, LoRA) and has_tensor_digest(layout.frozen):
-        return LegacyLoRA(model)
-    return model
 
 
 def verify_frozen(model: ModelSpec, module: nn.Module, layout: Layout) -> None:

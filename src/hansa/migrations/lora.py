@@ -9,8 +9,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import final
 
+from hansa.core.params import Layout
 from hansa.learners.torch.model.adapted import Adapted
+from hansa.learners.torch.model.fingerprint import has_tensor_digest
 from hansa.learners.torch.model.hf_checkpoint import Checkpoint
+from hansa.learners.torch.model.loading import ModelSpec
 from hansa.learners.torch.model.lora import LoRA, import_peft
 
 
@@ -42,3 +45,10 @@ class LegacyLoRA:
 
         names = frozenset(name for name, parameter in adapted.named_parameters() if id(parameter) in pretrained_ids)
         return lora.wrap(adapted, digest, names)
+
+
+def select_factory(model: ModelSpec, layout: Layout) -> ModelSpec:
+    """Return ``model`` as the release that wrote ``layout`` built it."""
+    if isinstance(model, LoRA) and has_tensor_digest(layout.frozen):
+        return LegacyLoRA(model)
+    return model
