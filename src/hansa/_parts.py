@@ -91,7 +91,6 @@ PARTS: Final = (
             "hansa.unlearning",
         ),
         adapters=(
-            "hansa._compat.peer_state",
             "hansa.cli.local.benchmark",
             "hansa.cli.local.grid",
             "hansa.cli.local.payouts",

@@ -11,7 +11,7 @@ import signal
 import sys
 from pathlib import Path
 
-from hansa.deployment.machine.upgrade import upgrade_home
+from hansa.migrations.home.upgrade import upgrade_home
 
 STEPS = {"os.rename", "os.remove", "os.rmdir", "os.mkdir", "os.link", "shutil.copyfile", "sqlite3.connect", "fsync"}
 """The audit events that count as steps."""

@@ -1,12 +1,13 @@
-"""Opens, resumes and restores everything in the ``stored.tar.xz`` of a release."""
+"""Opens and restores everything in the ``stored.tar.xz`` of a release. README.md says what has to hold."""
 
 from __future__ import annotations
 
 import tarfile
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import hansa as hs
+from hansa.errors import ResumeError
 from tests.releases.harness import (
     Breaks,
     Table,
@@ -19,6 +20,7 @@ from tests.releases.harness import (
 )
 from tests.releases.stored_homes import check_homes
 
+_EXACT_DEFAULTS: Final = 'defaults = "0.8"'
 _RENAMED_COMMANDS: Final = {
     ("audit", "check"): ("audit", "verify-proof"),
     ("audit", "hub"): ("audit", "head", "--hub"),
@@ -41,7 +43,7 @@ def check_stored(release: Path, breaks: Breaks) -> None:
 
         for command in expected["commands"]:
             with breaks.step(f"hansa {' '.join(command['words'])}"):
-                require_same(command["answer"], ask_json(*_rename_command(command["words"])))
+                _check_command(_rename_command(command["words"]), command["answer"])
 
         with breaks.step("fetched/ada"):
             fetched = hs.read_run("fetched/ada")
@@ -49,6 +51,17 @@ def check_stored(release: Path, breaks: Breaks) -> None:
             fetched.model()
 
         check_homes(expected["federation"], breaks)
+
+
+def _check_command(words: list[str], answer: Any) -> None:
+    """Repeat a command that reads stored files. One that reads a plan file may answer for today's defaults."""
+    if words[0] == "explain":
+        run_command(*words)
+    elif words[0] in ("tune", "grid"):
+        for status in Path(words[-1]).rglob("status.json"):
+            require_same(0, hs.read_run(status.parent).unread, "unread lines")
+    else:
+        require_same(answer, ask_json(*words))
 
 
 def _rename_command(words: list[str]) -> list[str]:
@@ -69,12 +82,11 @@ def _check_ended_run(name: str, expected: Table, breaks: Breaks) -> None:
     folder = Path("runs", name)
     interrupted = Path("runs", f"{name}-interrupted")
 
-    with breaks.step(f"{plan}: the same plan"):
-        require_same(expected["digest"], hs.Plan.load(plan).digest, "digest")
-
-        # A folder's plan has a number in place of a cohort such as "all", and then another digest.
-        stored_digest = read_json(folder / "status.json")["digest"]
-        require_same(stored_digest, hs.Plan.load(folder / "plan.toml").digest, "digest in the run's folder")
+    # A plan file gets today's defaults, and so perhaps another digest. A run keeps the one that it has recorded.
+    with breaks.step(f"{plan}: it can be read"):
+        hs.Plan.load(plan)
+    with breaks.step(f"{folder}: its recorded digest"):
+        require_same(read_json(folder / "status.json")["digest"], hs.read_run(folder).status["digest"], "digest")
 
     with breaks.step(f"{folder}: its records"):
         saved = hs.read_run(folder)
@@ -96,18 +108,42 @@ def _check_ended_run(name: str, expected: Table, breaks: Breaks) -> None:
 
 
 def _check_interrupted_run(name: str, expected: Table, breaks: Breaks, *, is_corrected: bool) -> None:
-    """Check that the run resumes from its checkpoint, and ends as the uninterrupted run did."""
+    """Check that the run resumes, or else is refused and leaves a model from which a new run starts.
+
+    A run with the defaults of 0.8.0 must resume, and end as the uninterrupted run did.
+    """
+    plan = Path(f"{name}.toml")
     folder = Path("runs", f"{name}-interrupted")
     if not folder.exists():
         return
 
     with breaks.step(f"{folder}: resume"):
+        is_exact = _EXACT_DEFAULTS in plan.read_text(encoding="utf-8")
+
         # The last recorded round may lie after the checkpoint, and is then made again.
         kept = list_metrics(hs.read_run(folder).records)[:-1]
-        resumed = hs.simulate(Path(f"{name}.toml"), folder=folder, resume=True).raise_if_failed()
-        metrics = list_metrics(resumed.history)
+        try:
+            resumed = hs.simulate(plan, folder=folder, resume=True).raise_if_failed()
+        except ResumeError as refusal:
+            if is_exact:
+                raise
+            require_same(kept, list_metrics(hs.read_run(folder).records)[:-1], "metrics after the refusal")
+            _check_warm_start(plan, folder, str(refusal), expected)
+            return
 
+        metrics = list_metrics(resumed.history)
         require_same("completed", resumed.status, "status")
         require_same(kept, metrics[: len(kept)], "metrics before the checkpoint")
-        if not is_corrected:
+        if is_exact and not is_corrected:
             require_same(expected["metrics"], metrics, "metrics")
+
+
+def _check_warm_start(plan: Path, folder: Path, refusal: str, expected: Table) -> None:
+    """Check that a run which cannot resume has its last model, and that the warm start works which its refusal offers."""
+    has_driver = bool(
+        hs.Plan.load(plan).protocol.driver
+    )  # its checkpoint has a model only once the driver has returned
+    if expected["model"] and not has_driver:
+        require_same(True, hs.read_run(folder).params.size > 0, "whether it has a model")
+    if "inputs.model=" in refusal:
+        hs.simulate(plan, inputs={"model": folder / "model.safetensors"}).raise_if_failed()

@@ -1,4 +1,4 @@
-"""Starts hubs and nodes on the homes and backups of a release, and continues their runs.
+"""Starts hubs and nodes on the homes and backups of a release, and checks their runs.
 
 ``expected`` is the table that ``archive_federation.store_federation`` returned at that release. The catalogue and the
 runs 'bundled', 'refused' and 'waiting' exist from 0.3.0 on. The runs 'credits' and 'query', the standing approvals and
@@ -11,7 +11,6 @@ import base64
 import contextlib
 import hashlib
 import json
-import re
 import tempfile
 from pathlib import Path
 from typing import Final
@@ -19,6 +18,7 @@ from typing import Final
 import msgspec
 
 import hansa as hs
+from hansa.migrations.home.unfinished_runs import CAUSE as ENDED_BY_UPGRADE
 from tests.releases.archive_federation import is_pending, list_datasets, read_answer
 from tests.releases.harness import (
     Breaks,
@@ -93,19 +93,12 @@ def check_nodes(expected: Table, breaks: Breaks) -> None:
         with breaks.step("homes/north: the model of the run 'at a node'"):
             _check_fetch(expected["at a node"], "homes/north")
 
-        with breaks.step("the run 'under way'"):
-            _check_continues(expected["under way"]["view"])
-            _check_data_version_recorded(expected["under way"]["view"]["run"])
-
-        if "waiting" in expected:
-            with breaks.step("the run 'waiting', whose nodes were busy"):
-                _check_completes(expected["waiting"]["view"]["run"])
-
-        with breaks.step("the run 'stopped': resume"):
-            view = expected["stopped"]["view"]
-            require_same({"run": view["run"]}, ask_json("resume", view["run"], "--home", "homes/ada"))
-            _check_continues(view)
-            _check_data_version_recorded(view["run"])
+        under_way = expected["under way"]["view"]
+        if get_run(under_way["run"])["cause"] == ENDED_BY_UPGRADE:
+            with breaks.step("the run 'under way', which the upgrade has ended"):
+                _check_ended(under_way)
+        else:
+            _check_unfinished_runs(expected, breaks)
 
         with breaks.step("a new run of a plan whose digest a node lists"):
             _check_completes(_submit("federated.toml"))
@@ -124,6 +117,35 @@ def check_nodes(expected: Table, breaks: Breaks) -> None:
 
         if "fleet" in expected:
             check_fleet(expected["fleet"], breaks)
+
+
+def _check_unfinished_runs(expected: Table, breaks: Breaks) -> None:
+    with breaks.step("the run 'under way'"):
+        _check_continues(expected["under way"]["view"])
+
+    with breaks.step("the run 'waiting', whose nodes were busy"):
+        _check_completes(expected["waiting"]["view"]["run"])
+
+    with breaks.step("the run 'stopped': resume"):
+        view = expected["stopped"]["view"]
+        require_same({"run": view["run"]}, ask_json("resume", view["run"], "--home", "homes/ada"))
+        _check_continues(view)
+
+
+def _check_ended(stored_view: Table) -> None:
+    """Check that a run keeps its records and its last model, and that resuming it starts another run."""
+    run = stored_view["run"]
+    folder = Path(tempfile.mkdtemp(dir="fetched"), "run")
+    with contextlib.suppress(Broken):  # the exit code says that the run has not completed
+        run_command("fetch", run, "--out", folder, "--home", "homes/ada")
+
+    fetched = hs.read_run(folder)
+    require_same(True, fetched.records[-1].round >= stored_view["round"], "whether it has its last round")
+    require_same(True, fetched.params.size > 0, "whether it has a model")
+
+    restarted = ask_json("resume", run, "--home", "homes/ada")["run"]
+    run_command("stop", restarted, "--home", "homes/ada")
+    require_same(True, restarted != run, "whether it has restarted as another run")
 
 
 def _check_backups(expected: Table, breaks: Breaks) -> None:
@@ -181,13 +203,6 @@ def _check_continues(stored_view: Table) -> None:
 
     rounds = [event.get("round") for event in ask_json("logs", run, "--home", "homes/ada")]
     require_same(1, rounds.count(1), "how often it made round 1")
-
-
-def _check_data_version_recorded(run: str) -> None:
-    """Check that a run which began without data versions is bound to one, now that it has continued."""
-    summary = run_command("audit", "--run", run, "--home", "homes/north")
-    versions = set(re.findall(r"data version\W+([0-9a-f]{16})", summary))
-    require_same(1, len(versions), "the number of data versions in hansa audit")
 
 
 def _check_fetch(expected: Table, home: str) -> None:

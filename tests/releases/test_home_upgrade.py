@@ -12,17 +12,18 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from hansa.deployment.audit_log import reader
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.identity import Credentials
-from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, Mailbox, NodeRunTable, RunTable
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 from hansa.errors import AuditError, HansaError, StoreError
+from hansa.migrations.home import unfinished_runs
+from hansa.migrations.home.rows import convert_rows
 from hansa.migrations.home.schema import RENAMED_TABLES
+from hansa.migrations.home.upgrade import upgrade_home
 from tests.releases.harness import HERE, ROOT, Broken, ask_json, run_command
 
 NOW = 1.9e9
@@ -118,40 +119,28 @@ def test_changes_in_the_write_ahead_log_are_kept(hub):
     assert next(row[-1] for row in read_rows(hub)["members"] if row[0] == "south") == 5
 
 
-def test_hub_queues_an_active_run_as_a_new_attempt(hub, expected):
+def test_hub_ends_an_active_run_and_tells_its_nodes(hub, expected):
     upgrade_home(hub, NOW)
     with contextlib.closing(Database(hub / "hub.db")) as database:
-        record = RunTable(database, Mailbox(database, Spool(hub / "spool"))).get(expected["under way"]["view"]["run"])
-        assert (record.status, record.attempt) == ("queued", 2)
+        mailbox = Mailbox(database, Spool(hub / "spool"))
+        for _ in range(2):  # the second call changes nothing
+            convert_rows(database, mailbox, NOW)
+
+        record = RunTable(database, mailbox).get(expected["under way"]["view"]["run"])
+        assert (record.status, record.cause, record.anew) == ("stopped", unfinished_runs.CAUSE, True)
         assert record.described.cast == {"north": "client", "south": "client", "server": "server"}
         assert database.read("SELECT peer, tag FROM outbox") == [(n, "hansa.control.end/1") for n in ("north", "south")]
 
 
-@pytest.mark.parametrize(
-    ("change", "kept"),
-    [
-        ({}, True),
-        ({"attempt": 3}, True),
-        ({"digest": "0" * 64}, False),
-        ({"data": "other"}, False),
-        ({"submitter": "eve"}, False),
-        ({"hosts": {"north": "north", "server": "south"}}, False),
-        ({"others": {"client": 5}}, False),
-    ],
-)
-def test_approval_extends_only_to_the_same_offer(node, expected, change, kept):
+def test_node_refuses_a_later_attempt_at_an_active_run_but_keeps_its_completed_ones(node, expected):
     upgrade_home(node, NOW)
-    run = expected["under way"]["view"]["run"]
     with contextlib.closing(Database(node / "node.db")) as database:
-        table = NodeRunTable(database)
-        offer = replace(table.offer(run), **{"attempt": 2, **change})
-        table.add(offer, NOW)
-        assert table.is_preapproved(offer) == kept
-        assert table.approvals(run) == []
+        convert_rows(database, Mailbox(database, Spool(node / "spool")), NOW)
 
-        later = replace(offer, attempt=offer.attempt + 1)
-        table.add(later, NOW)
-        assert not table.is_preapproved(later)
+        table = NodeRunTable(database)
+        assert table.is_forgotten(expected["under way"]["view"]["run"])
+        assert not table.is_forgotten(expected["at a node"]["view"]["run"])
+        assert table.results(expected["at a node"]["view"]["run"])
 
 
 def test_pending_offer_is_not_approved_by_the_upgrade(node, expected):
@@ -215,9 +204,9 @@ def test_failed_validation_changes_nothing(hub, name):
 
 def test_opening_old_files_directly_changes_nothing(hub):
     before = read_files(hub)
-    with pytest.raises(StoreError, match=r"written by Hansa 0\.1\.0"):
+    with pytest.raises(StoreError, match=r"outdated layout"):
         Database(hub / "hub.db")
-    with pytest.raises(AuditError, match=r"log of Hansa 0\.1\.0"):
+    with pytest.raises(AuditError, match=r"log of format 1"):
         AuditLog(hub / "audit.log", lambda: NOW, key=Credentials.load(hub, NOW).sealing.sign)
     assert read_files(hub) == before
 
@@ -271,7 +260,7 @@ def test_upgrade_killed_at_each_step_is_undone_or_completed(home, tmp_path, wal)
 @pytest.mark.essential
 def test_uncommitted_upgrade_does_not_overwrite_later_work_of_0_1_0(hub):
     script = (
-        "import os, pathlib, sys; from hansa.deployment.machine import staging, upgrade;"
+        "import os, pathlib, sys; from hansa.deployment.machine import staging; from hansa.migrations.home import upgrade;"
         "staging._install = lambda *_: os.kill(os.getpid(), 9); upgrade.upgrade_home(pathlib.Path(sys.argv[1]), 0.0)"
     )
     assert subprocess.run([sys.executable, "-c", script, hub], check=False).returncode == -signal.SIGKILL

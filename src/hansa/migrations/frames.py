@@ -22,7 +22,6 @@ import numpy as np
 from hansa.core import message
 from hansa.core.message import Frame, Message, decode, encode, tag_in
 from hansa.core.params import Params
-from hansa.core.services import Service
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MalformedMessage, MessageError
 
@@ -62,10 +61,6 @@ _NESTING: Final = frozenset(
     }
 )
 """The tags whose frames hold other frames. Such a frame can be canonical itself and still hold an old one."""
-
-
-PEER_MODEL: Final[Service[Callable[[int, Tensor], Message]]] = Service("hansa._compat.peer_state")
-"""Builds today's message with a peer's model, from its round and its values."""
 
 
 @dataclass(frozen=True)
@@ -195,7 +190,6 @@ def _reorder(fields: Fields, order: BufferOrder) -> None:
         fields.get("slots"),  # the algorithm's state, in the state of a server or a client
         fields.get("before"),  # a client's algorithm state before its last round
         fields.get("shared"),  # the vectors that a task sends along with the model
-        *fields.get("ahead", ()),  # the neighbours' models for later rounds, in a peer's state
     ]
     for holder in holders:
         if isinstance(holder, dict):
@@ -223,13 +217,8 @@ def _convert_computed(fields: Fields, order: BufferOrder | None) -> Fields:
 
 
 def _convert_peer_state(fields: Fields, order: BufferOrder | None) -> Fields:
-    """Store each model that a neighbour sent ahead of its round as the frame of its message, as is done today."""
-    make_peer_model = PEER_MODEL.load()
-    for early in fields["ahead"]:
-        frame = encode(make_peer_model(early["round"], early.pop("model")))
-        early["frame"] = Tensor(np.frombuffer(frame, np.uint8))
-
-    return fields
+    """Drop the models that neighbours sent ahead of their round. They would only serve to continue the run."""
+    return {**fields, "ahead": []}
 
 
 def _convert_progress(fields: Fields, order: BufferOrder | None) -> Fields:

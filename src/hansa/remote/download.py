@@ -180,7 +180,7 @@ def _make_self_contained(credentials: Credentials, folder: Path) -> list[Path]:
 def _complete_signature(saved: SavedRun, nodes: list[NodeEntry]) -> Signature:
     """Return a run's signature, with the columns of a published table that has its digest, if there is one.
 
-    A hub or nodes before release 0.4.0 agree on no schema, and report only a digest of the columns and classes.
+    For a run without a schema, the nodes have reported only a digest of the columns and classes.
     """
     signature = saved.signature
     codebook = tables_of(saved.plan).get("codebook", {})

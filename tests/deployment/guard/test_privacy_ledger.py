@@ -212,8 +212,7 @@ def test_expense_of_0_2_still_counts() -> None:
 
 
 def test_expense_is_marked_replace_one(table: ExpenseTable) -> None:
-    (run,) = table.list_budgeted()
-    table.mark_replace_one(run)
+    table.mark_replace_one("a")
     assert [cost.relation for cost, _ in table.of(DATA)] == [("client", "replace-one")]
 
 
@@ -422,16 +421,6 @@ def test_each_counted_answer_is_audited_once(table: ExpenseTable) -> None:
         assert not budgets.count(RunSpec("a", 1, "", {}, frozenset(), {}), round, rows=1)
 
     assert [call.kwargs["answers"] for call in audit.append.call_args_list] == [1, 2]
-
-
-@pytest.mark.parametrize("adjacency", ["add/remove", "replace-one"])
-def test_expense_of_0_2_gets_the_adjacency_of_its_statement(table: ExpenseTable, adjacency: str) -> None:
-    runs = Mock()
-    runs.described.return_value.statement.has_former_replace_one_claim = adjacency == "replace-one"
-
-    DataBudgets(table._db, Policy, Mock(), float).record_earlier_runs(runs, "north")
-
-    assert [cost.adjacency for cost, _ in table.of(DATA)] == [adjacency]
 
 
 def test_run_of_0_2_without_a_budget_shows_in_the_balance(table: ExpenseTable) -> None:

@@ -13,11 +13,11 @@ from hansa.deployment.hub.bootstrap import create
 from hansa.deployment.identity import Credentials
 from hansa.deployment.machine import staging
 from hansa.deployment.machine.settings import HubSettings
-from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.operations import backup
 from hansa.deployment.store import Database
 from hansa.deployment.store.backends import migrations
 from hansa.errors import AuditError, StoreError
+from hansa.migrations.home.upgrade import upgrade_home
 
 
 @pytest.fixture

@@ -22,6 +22,7 @@ from hansa.deployment.store import Database, Mailbox, NodeRunTable, RunTable
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 from hansa.deployment.wire import api, events, packets, reasons
 from hansa.migrations.home.reasons import upgrade_event, upgrade_reason
+from hansa.migrations.home.rows import convert_rows
 from tests.deployment.rewording import ALL_CODES
 
 RUN = "00000000000000ff"
@@ -163,7 +164,9 @@ def test_rows_of_0_3_0_get_their_codes(tmp_path):
         )
 
     with contextlib.closing(Database(tmp_path / "old.db")) as database:
-        runs = RunTable(database, Mailbox(database, Spool(tmp_path / "spool")))
+        mailbox = Mailbox(database, Spool(tmp_path / "spool"))
+        convert_rows(database, mailbox, 0.0)
+        runs = RunTable(database, mailbox)
         assert [seat.code for seat in runs.seats("r")] == [reasons.Busy(), reasons.OnStandby(), reasons.CalledUp()]
         assert [event.code for event in runs.events("r")] == [events.Started(3)]
         offers = NodeRunTable(database).all(("approved", "offered"))

@@ -56,7 +56,7 @@ class Filter:
 @final
 @dataclass(frozen=True)
 class RunLabel:
-    """What a log says about a run. Logs of releases before 0.3.0 lack the hosts and, on a node, the name.
+    """What a log says about a run. A log may lack the hosts and, on a node, the name.
 
     Args:
         name, submitter, data: as offered or submitted.

@@ -2,7 +2,7 @@
 
 They are spread over several records, and can change between two messages: a run is examined again when it is resumed,
 and when its data or the policy changes. Terms count only once a message was sent under them, so an approval that became
-void is not shown. Logs of releases before 0.4.0 record only the approval.
+void is not shown. A log may record only the approval.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class TermsTracker:
 
     def _read_judgement(self, fields: Mapping[str, Any]) -> RunTerms:
         """Return the terms of a run that was just examined, and that nobody has approved in this form yet."""
-        # Earlier releases did not record whether the approval of the previous attempt carries over.
+        # Unless the record says otherwise, the approval of the previous attempt carries over.
         keeps_approval = fields.get("approval", "earlier") == "earlier"
         return RunTerms(
             question=_read_question(fields),

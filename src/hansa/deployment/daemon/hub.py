@@ -47,7 +47,6 @@ from hansa.deployment.machine.settings import (
     parse,
     template_hub,
 )
-from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.operations.console_process import get_socket_path, require_console, supervise_console
 from hansa.deployment.operations.notifications.notifier import Notifier
 from hansa.deployment.process.address import Address, parse_hub_address
@@ -61,6 +60,7 @@ from hansa.deployment.process.tcp_proxy import Relay
 from hansa.deployment.worker.process import Workers
 from hansa.errors import ConfigError, Unavailable
 from hansa.migrations.home.settings import migrate_hub_file
+from hansa.migrations.home.upgrade import upgrade_home
 from hansa.monitoring.app import PATHS
 from hansa.monitoring.spans import AddSpan
 
@@ -279,7 +279,7 @@ class _HubDaemon:
             raise ConfigError(f"{self.home} belongs to federation '{federation}', not '{self.federation}'")
 
         if upgrade_home(self.home, time.time()):
-            self.log.info("home upgraded from Hansa 0.1.0")
+            self.log.info("home upgraded")
         migrate_hub_file(self.home, self.log)
 
         workers = Workers(

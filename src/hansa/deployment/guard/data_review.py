@@ -160,8 +160,6 @@ class DataReviewer:
             shape,
         )
 
-        if earlier is None and earlier_shape is not None:  # a release without data versions examined the run
-            return _matches_former_review(described, earlier_shape, measured)
         return self._is_covered(offer, earlier, has_same_shape=shape == earlier_shape)
 
     def _is_state_outdated(self, offer: Offer, described: Described, measured: Measured) -> bool:
@@ -199,7 +197,7 @@ class DataReviewer:
         binding |= make_signature_entries(self._home, offer.run, offer.inputs)
         binding |= output_checks.make_entries(policy.output_checker)
 
-        # The columns keep the order of the first review, also if a release without data versions made that.
+        # The columns keep the order of the first review.
         columns = described.data_use.columns if described.data_use else ()
         binding |= self._data_guard.make_entries(offer.run, offer.data, settings.data[offer.data], columns=columns)
 
@@ -268,13 +266,6 @@ def _to_earlier_query(queries: Sequence[Answered]) -> EarlierQuery:
     definitions = queries[0].definitions
     columns = sorted({column for query in queries for column in query.columns})
     return EarlierQuery(definitions.encoded if definitions else "", tuple(columns))
-
-
-def _matches_former_review(described: Described, shape: DataShape, measured: Measured) -> bool:
-    """Return whether the data has the shape and the number of rows that a release without data versions showed the owner."""
-    if described.data_use and measured.use and described.data_use.rows != measured.use.rows:
-        return False
-    return measured.shape.is_query or shape.without_spelling() == measured.shape.without_spelling()
 
 
 def _find_problem(policy: Policy, offer: Offer, described: Described, measured: Measured) -> str:

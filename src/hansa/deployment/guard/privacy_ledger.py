@@ -80,7 +80,7 @@ def compute_balance(policy: Policy, spent: Sequence[tuple[Expense, int]], unbudg
     epsilon = lifetime(spent, policy.max_delta, relation=relation)
     delta = compose_deltas(spent, policy.max_delta, relation)
 
-    # Shared noise and client-level DP, which has an RDP curve, rely on others' noise. Release 0.2.0 did not store whose.
+    # Shared noise and client-level DP, which has an RDP curve, rely on others' noise. An entry may not say whose.
     noise_sources = {loss.noise for loss, _ in list_charges(spent) if loss.divergences or loss.shares_noise}
     assumptions = []
     if noise_sources & {"central", "unknown"}:
@@ -132,19 +132,11 @@ class DataBudgets:
         self._last_refusals: dict[str, tuple[int, str]] = {}  # by run: the last query over that limit, and the reason
 
     def record_earlier_runs(self, runs: NodeRunTable, name: str) -> None:
-        """Complete a ledger of 0.2.0 from the runs that the node ``name`` still holds: unbudgeted runs, and adjacencies."""
+        """Add what the ledger lacks of the runs that the node ``name`` still holds."""
         for run in self._table.list_unrecorded():
             offer = runs.offer(run)
             if offer.hosts.get(name) == name:  # The node hosted a client, which is named after it.
                 self._table.add_unbudgeted(run, offer.data)
-
-        for run in self._table.list_budgeted():
-            described = runs.described(run)
-            statement = described.statement if described else None
-            if statement is not None and any(
-                claim.adjacency == "replace-one" and not claim.mechanism for claim in statement.dp
-            ):
-                self._table.mark_replace_one(run)
 
         self.query_history.resolve_earlier_queries()
 

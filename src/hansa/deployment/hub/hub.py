@@ -54,7 +54,6 @@ from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.machine.signatures import Signatures
 from hansa.deployment.machine.supervisor import Supervisor, Workers
 from hansa.deployment.machine.tracing import ProgramSpans
-from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
@@ -77,6 +76,8 @@ from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.packets import Cosignature, Farewell, Hello, ReadHead, Refused, Sending
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import AuditError, ConfigError, IdentityError, LinkError, MessageError, MessageRefused, StoreError
+from hansa.migrations.home.rows import convert_rows
+from hansa.migrations.home.upgrade import upgrade_home
 from hansa.monitoring.spans import AddSpan
 
 MAX_INVITATION_LIFETIME: Final = 30 * 86400.0
@@ -167,6 +168,7 @@ class Hub:
         """Open the spool, and the tables that several services share."""
         self.spool = open_spool(self.home, self.settings, self.database, self.credentials.sealing)
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=self.metrics.duplicates.add)
+        convert_rows(self.database, self.mailbox, self.clock())
         self.power_loss = PowerLoss(self.database, self.spool)
         self.journal = Journal(self.database, self.mailbox)
         self.members = MemberTable(self.database)

@@ -16,12 +16,12 @@ from hansa.deployment.identity.coordinator_names import is_coordinator_name, is_
 from hansa.deployment.identity.credentials import Credentials, find_renewal_time
 from hansa.deployment.identity.oidc_users import Delegate, OidcUser
 from hansa.deployment.machine.settings import HubSettings, load_hub
-from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.oidc.settings import OidcSettings
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Mailbox, MemberTable
 from hansa.deployment.wire import api, packets
 from hansa.errors import ConfigError, IdentityError, NotAuthorized, StoreError
+from hansa.migrations.home.upgrade import upgrade_home
 
 _TIMESTAMP_RESOLUTION: Final = 1.0
 """Tolerance for certificate timestamps, which have a resolution of one second."""

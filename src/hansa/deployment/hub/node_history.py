@@ -38,7 +38,7 @@ class NodeHistory:
         self._runs = runs
 
     def record_earlier_runs(self) -> None:
-        """Record the runs that an earlier release started, as far as the hub still holds them."""
+        """Record the started runs that are in no node's list, as far as the hub still holds them."""
         for run in self._table.list_unrecorded():
             record = self._runs.get(run)
             assert record is not None

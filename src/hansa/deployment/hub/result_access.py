@@ -57,7 +57,7 @@ def list_results(record: Record, seats: Iterable[Seat], access: Access) -> Resul
 
     results = []
     for name, role in plan.roles.items():
-        if role.holds is UNSET or name not in hosts:  # a plan that 0.2.0 described does not say what its roles keep
+        if role.holds is UNSET or name not in hosts:  # the description does not say what the role keeps
             continue
 
         dataset = ""

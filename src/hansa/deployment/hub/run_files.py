@@ -230,7 +230,7 @@ def _describe_signature(plan: Described, shape: DataShape, schema: RunSchema | N
     obstacle = "" if schema is None else explain_undisclosed(schema)
     if schema is not None and not obstacle:
         signature = build_signature(schema)
-    else:  # nodes before release 0.4.0 disclose only digests
+    else:  # the run has no schema, so only digests are known
         features, classes, recipe = reconstruct(plan.codebook, shape.names, shape.codes, shape.classes) or ([], [], {})
         signature = Signature(classes, list(shape.features), features, recipe)
 

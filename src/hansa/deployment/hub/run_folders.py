@@ -26,7 +26,7 @@ from hansa.deployment.wire import api
 from hansa.errors import ConfigError, LinkError
 
 _FOLDER_NAMES: Final = "[0-9a-f]" * 16
-"""Matches the folder of a fetch, and those that releases before 0.5.0 kept under a run's ID."""
+"""Matches the folder of a fetch, and any that is named after a run."""
 _FETCHES: Final = "(fetches)"
 """The name under which all fetches share the spool's quota. No member can have it."""
 

@@ -42,7 +42,6 @@ from hansa.deployment.hub.published_variants import (
 )
 from hansa.deployment.hub.result_holds import ResultHolds
 from hansa.deployment.hub.resuming.hints import explain_refused_resume
-from hansa.deployment.hub.resuming.history import infer_attempt
 from hansa.deployment.hub.resuming.next_attempt import choose_parties
 from hansa.deployment.hub.round_records import RoundRecords
 from hansa.deployment.hub.run_admission import Joining
@@ -56,7 +55,6 @@ from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import ACTIVE, TERMINAL, Database, Journal, Mailbox, MemberTable, Record, Seat
-from hansa.deployment.store.tables.attempts import Attempt
 from hansa.deployment.store.tables.wire_protocol import has_protocol_changed, record_protocol
 from hansa.deployment.wire import events, packets
 from hansa.deployment.wire.api import Participant, RunView, Submit
@@ -388,7 +386,7 @@ class Runs:
 
         self._require_capacity(record.owner)
         seats = self.table.seats(run)
-        previous = None if record.anew else self._find_last_attempt(record, seats)  # `node_lost_state` sets `anew`
+        previous = None if record.anew else self.run_events.attempts.last(run)  # `node_lost_state` sets `anew`
         request, restarts = choose_parties(
             record, seats, previous, self._list_nodes(record.owner), parties=parties, min_parties=min_parties
         )
@@ -412,13 +410,6 @@ class Runs:
         self._begin_next()
 
         return run
-
-    def _find_last_attempt(self, record: Record, seats: Sequence[Seat]) -> Attempt | None:
-        """Return the run's last attempt that started, and record it first if an earlier release did not."""
-        attempts = self.run_events.attempts
-        if record.round is not None and attempts.last(record.run) is None:
-            attempts.add(record.run, infer_attempt(record, seats))
-        return attempts.last(record.run)
 
     def _change_parties(self, record: Record, request: Submit) -> None:
         """Replace a run's request, and its seats by those of the request's parties.

@@ -2,7 +2,7 @@
 
 New files are written to ``.upgrade.tmp``, which is renamed to ``.upgrade`` once they are all on the disk. They are then
 renamed into place in the order of a manifest. The first of these renames is the commit point: it replaces a file so
-that the previous release refuses to start, and therefore cannot change the folder before the rest has followed.
+that a program which knows only the unconverted files refuses to start, and therefore cannot change the folder before the rest has followed.
 
 | found after a crash | state of the folder | recovery |
 |---|---|---|

@@ -54,7 +54,6 @@ from hansa.deployment.machine.signatures import Signatures
 from hansa.deployment.machine.state_versions import StateVersions
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor, Workers
 from hansa.deployment.machine.tracing import ProgramSpans
-from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.node.checkpoints import NodeCheckpoints
 from hansa.deployment.node.own_comparisons import OwnComparisons
 from hansa.deployment.node.owner_requests import OwnerRequests
@@ -102,7 +101,9 @@ from hansa.errors import (
     Unreachable,
     VersionMismatch,
 )
+from hansa.migrations.home.rows import convert_rows
 from hansa.migrations.home.settings import migrate_node_file
+from hansa.migrations.home.upgrade import upgrade_home
 from hansa.monitoring.spans import AddSpan
 
 INITIAL_BACKOFF = 0.1
@@ -172,7 +173,7 @@ class Node:
             )
 
         if upgrade_home(home, clock()):
-            log.info("home upgraded from Hansa 0.1.0")
+            log.info("home upgraded")
 
         # Each step uses the parts that the earlier ones have created.
         with contextlib.ExitStack() as on_failure:
@@ -199,6 +200,7 @@ class Node:
         on_failure.callback(self.database.engine.close)  # which commits nothing
         self.spool = Spool(home / "spool")
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=self.metrics.duplicates.add)
+        convert_rows(self.database, self.mailbox, self.clock())
         self.power_loss = PowerLoss(self.database, self.spool)
         self.journal = Journal(self.database, self.mailbox)
         self.runs = NodeRunTable(self.database, clock=self.clock)

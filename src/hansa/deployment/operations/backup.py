@@ -37,7 +37,6 @@ from hansa.deployment.identity.authority import Authority
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.files import write_private
 from hansa.deployment.machine.settings import Store, load_hub
-from hansa.deployment.machine.upgrade import recover_upgrade
 from hansa.deployment.process.disk import sync
 from hansa.deployment.process.spool import NAME_PATTERN, Spool
 from hansa.deployment.store.backends.blob_replicas import open_replicas
@@ -47,11 +46,12 @@ from hansa.deployment.store.loss import explain_hub_loss, explain_node_loss
 from hansa.deployment.store.snapshot import epoch_of, find_damage, list_referenced_blobs, snapshot
 from hansa.deployment.wire.packets import SOFTWARE
 from hansa.errors import ConfigError, HansaError, MissingExtra, StoreError
+from hansa.migrations.home.upgrade import recover_upgrade
 
 FORMAT: Final = 1
 """The archive format version that is written, and the newest that can be read."""
 MAGIC: Final = "hansa-backup"
-"""The owner name of each member, at byte 265 of the file. Older releases ignore it, but reject a new manifest field."""
+"""The owner name of each member, at byte 265 of the file."""
 MANIFEST: Final = "manifest.json"
 _CHUNK_BYTES: Final = 1 << 20
 _ANY_TIME: Final = 0.0

@@ -10,10 +10,10 @@ from hansa.deployment.audit_log.reader import LOG_FILE, has_format_1
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.client import ask, credentials_at
 from hansa.deployment.identity.credentials import Credentials
-from hansa.deployment.machine.upgrade import recover_upgrade
 from hansa.deployment.node import owner_socket
 from hansa.deployment.wire import api
 from hansa.errors import StoreError, Unreachable
+from hansa.migrations.home.upgrade import recover_upgrade
 
 _LAST_BACKUP = "last-backup"
 """An empty file in a home, whose modification time is that of its last backup."""
@@ -31,7 +31,7 @@ def record_backup(home: Path) -> None:
     if not path.exists():
         return  # a user's home, or a machine that never ran
     if has_format_1(path):
-        return  # a backup must leave a home of 0.1.0 usable by that release
+        return  # a backup must not upgrade the home
 
     try:
         with AuditLog(path, time.time, key=credentials.sealing.sign) as audit:
@@ -51,7 +51,7 @@ def mark_backup(home: Path) -> None:
     with contextlib.suppress(OSError):
         log = home / LOG_FILE
         if log.exists() and has_format_1(log):
-            return  # a backup must leave a home of 0.1.0 as it is
+            return  # a backup must not upgrade the home
 
         (home / _LAST_BACKUP).touch(mode=0o600)
 

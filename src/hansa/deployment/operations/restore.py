@@ -27,15 +27,16 @@ from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.identity.authority import Authority
 from hansa.deployment.identity.credentials import Credentials, mark_home
 from hansa.deployment.identity.files import private_folder
-from hansa.deployment.machine.upgrade import upgrade_home
 from hansa.deployment.operations.backup import DATABASES, FORMAT, MANIFEST, NAMES, Manifest, Part
 from hansa.deployment.process.disk import sync
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Database
+from hansa.deployment.store import Database, Mailbox
 from hansa.deployment.store.inspection import Inspection
 from hansa.deployment.store.snapshot import RestoreSummary, find_damage, require_ours, reset_after_restore
 from hansa.deployment.store.tables.ledger_gaps import ALL_DATASETS, Gap, GapTable
 from hansa.errors import ConfigError, HansaError, StoreError
+from hansa.migrations.home.rows import convert_rows
+from hansa.migrations.home.upgrade import upgrade_home
 
 _MAX_MANIFEST_BYTES: Final = 1 << 26
 _CHUNK_BYTES: Final = 1 << 20
@@ -135,8 +136,11 @@ def _reset_machine(home: Path, credentials: Credentials, manifest: Manifest, now
 
     upgrade_home(home, now, restoring=True)
 
-    with contextlib.closing(Database(path)) as database, database.transaction():
-        summary = reset_after_restore(database, Spool(home / "spool"), min(manifest.time, now), now)
+    spool = Spool(home / "spool")
+    with contextlib.closing(Database(path)) as database:
+        convert_rows(database, Mailbox(database, spool), now)
+        with database.transaction():
+            summary = reset_after_restore(database, spool, min(manifest.time, now), now)
     with AuditLog(home / "audit.log", lambda: now, key=credentials.sealing.sign) as audit:
         audit.restored(taken=manifest.time, software=manifest.software)
 

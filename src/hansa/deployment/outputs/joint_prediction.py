@@ -50,7 +50,7 @@ def build_request(
     results = locate_results(credentials, training.run)
     if not results:
         raise ConfigError(
-            f"run {training.run} ran on a hub of release 0.2.0, which does not record where its model is; submit a "
+            f"run {training.run} has no record of where its model is; submit a "
             f'joint_prediction plan with [inputs] model = "run:{training.run}"'
         )
     if all(result.holds != MODEL_PART for result in results):

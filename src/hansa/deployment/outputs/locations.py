@@ -15,7 +15,7 @@ from hansa.deployment.wire.results import ListResults, ResultList, RoleResult
 
 
 def locate_results(credentials: Credentials, run: str) -> tuple[RoleResult, ...]:
-    """Return what each role of a run keeps, and on which machines; empty if the run is from release 0.2.0.
+    """Return what each role of a run keeps, and on which machines; empty if the hub has no record of that.
 
     Raises:
         HansaError: as for :func:`hansa.deployment.client.ask`.

@@ -8,7 +8,7 @@ from typing import Final
 from hansa.errors import StoreError
 
 MARKER_FILE: Final = "format"
-"""Holds the marker of a folder whose files cannot carry one, because earlier releases reject unknown fields in them."""
+"""Holds the marker of a folder whose files cannot carry one."""
 
 
 def require_format(path: Path, marker: object, supported: str) -> None:
@@ -31,7 +31,7 @@ def require_format(path: Path, marker: object, supported: str) -> None:
 
 
 def require_folder_format(folder: Path, supported: str) -> None:
-    """Check a folder's marker file. Releases before 0.3.0 wrote none, and their folders have version 1.
+    """Check a folder's marker file. A folder without one has version 1.
 
     Raises:
         StoreError: see :func:`require_format`; or the file cannot be read.

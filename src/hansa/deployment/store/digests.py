@@ -2,7 +2,7 @@
 
 The row of a stored body has the SHA-256 of its frame in the column ``digest``. An inline frame is hashed when its row is
 written. A large one is hashed by the process that writes its file, while the disk is busy, and the file's name ends with
-the digest (:mod:`hansa.deployment.process.spool`). Rows of releases before 0.4.0 have no digest: they are still read,
+the digest (:mod:`hansa.deployment.process.spool`). Rows without a digest are still read,
 and only their size is checked.
 
 A digest detects accidents, such as a failing disk or an interrupted copy. It does not stop someone who can write the
@@ -60,7 +60,7 @@ class Stored:
         run, kind: the run, and what the body is to it.
         name: the party that it belongs to, or the plan's name for an input; empty for the hub's result and a bundle.
         body: the frame, or the name of its file.
-        digest: the SHA-256 that its row records; empty if an earlier release wrote the row.
+        digest: the SHA-256 that its row records; empty if it records none.
     """
 
     run: str
@@ -107,7 +107,7 @@ class Stored:
     def check_audit_log(self, log: Path) -> Damage | None:
         """Check that a result has the digest that the audit log recorded when it was stored.
 
-        A log without such a record proves nothing: an earlier release, or another hub of a failover pair, stored the result.
+        A log without such a record proves nothing: another hub of a failover pair, for example, may have stored the result.
 
         Raises:
             StoreError: the log cannot be read.
@@ -145,7 +145,7 @@ def require_intact(damage: Damage | None) -> None:
 def list_results(read: Read, run: str, *, has_digests: bool = True) -> list[Stored]:
     """Return a run's results: the one in a hub's row of the run, or those of a node's programs.
 
-    ``has_digests`` is False for a database of an earlier release, which lacks the column.
+    ``has_digests`` is False for a database that has yet to be migrated, and so lacks the column.
     """
     columns = _name_columns(has_digests)
     rows = read(f"SELECT '', {columns} FROM runs WHERE run = ? AND size > 0", run)  # noqa: S608 - constant SQL

@@ -18,7 +18,7 @@ from hansa.deployment.wire.api import Submit
 from hansa.deployment.wire.plan_summary import Answered
 from hansa.errors import HansaError, StoreError
 from hansa.migrations.home.control_messages import read_description, read_offer, read_start
-from hansa.migrations.home.schema import has_legacy_schema
+from hansa.migrations.home.schema import needs_conversion
 from hansa.privacy.renyi_filter import Expense
 
 
@@ -58,7 +58,7 @@ class Inspection:
             raise StoreError(f"{self.name} cannot be read: {explain_error(self._file, error)}") from None
 
     def has_column(self, table: str, column: str) -> bool:
-        """Return whether the schema has a column; that of an earlier release may lack it, or its table."""
+        """Return whether the schema has a column; one that has yet to be migrated may lack it, or its table."""
         return bool(self.read("SELECT 1 FROM pragma_table_info(?) WHERE name = ?", table, column))
 
     def require_sound(self) -> None:
@@ -69,7 +69,7 @@ class Inspection:
         """
         try:
             require_sound_pages(self._connection, with_indexes=True)
-            if not has_legacy_schema(self._connection):  # the next start upgrades that
+            if not needs_conversion(self._connection):  # the next start upgrades that
                 require_supported(self._connection)
         except (sqlite3.Error, StoreError, UnicodeDecodeError) as error:
             raise StoreError(f"{self.name} cannot be used: {explain_error(self._file, error)}") from None
@@ -80,7 +80,7 @@ class Inspection:
         Raises:
             StoreError: an entry is damaged.
         """
-        if has_legacy_schema(self._connection):  # the next start converts its entries
+        if needs_conversion(self._connection):  # the next start converts its entries
             return
 
         for table, column, kind in (("expenses", "expense", Expense), ("questions", "answered", Answered)):
@@ -95,7 +95,7 @@ class Inspection:
             StoreError: one is damaged.
         """
         is_new = not self.read("SELECT 1 FROM sqlite_master LIMIT 1")
-        if is_new or has_legacy_schema(self._connection):  # the next start creates or converts them
+        if is_new or needs_conversion(self._connection):  # the next start creates or converts them
             return
 
         self._require_columns()

@@ -30,7 +30,7 @@ from hansa.deployment.store.tables.node_runs import COMPLETED, UNDER_WAY
 from hansa.deployment.store.tables.runs import ACTIVE, Record, RunTable
 from hansa.deployment.wire.events import Ended
 from hansa.errors import StoreError
-from hansa.migrations.home.schema import RENAMED_TABLES, STEP_1, has_legacy_schema
+from hansa.migrations.home.schema import RENAMED_TABLES, STEP_1, needs_conversion
 
 _CLEARED_TABLES: Final = (
     "lanes",
@@ -101,7 +101,7 @@ def list_referenced_blobs(copy: Path, *, damaged_runs: Collection[str] = ()) -> 
     These are the results, and the final states of completed runs other than the ``damaged_runs``.
     """
     with contextlib.closing(sqlite3.connect(copy)) as connection:
-        if has_legacy_schema(connection):  # the conversion of such a backup drops its states
+        if needs_conversion(connection):  # the conversion of such a backup drops its states
             return dict(connection.execute(_RESULT_FILES.replace("node_runs", RENAMED_TABLES["node_runs"])))
 
         sizes: dict[str, int] = dict(connection.execute(_RESULT_FILES))
@@ -173,8 +173,7 @@ def require_ours(copy: Path) -> None:
 
 def _list_applied_migrations(connection: sqlite3.Connection, path: Path) -> Sequence[str]:
     """Return the SQL scripts that have built the schema of a database, judging by its version."""
-    # Release 0.1.0 created its tables with a first script of its own.
-    scripts = (STEP_1, *MIGRATIONS[1:]) if has_legacy_schema(connection) else MIGRATIONS
+    scripts = (STEP_1, *MIGRATIONS[1:]) if needs_conversion(connection) else MIGRATIONS
     return scripts[: _read_version(connection, path)]
 
 
@@ -222,7 +221,7 @@ def reset_after_restore(database: Database, spool: Spool, taken: float, now: flo
 def _keep_only_final_states(database: Database, spool: Spool) -> None:
     """Delete the saved states, except those of each completed run whose states are all intact.
 
-    A backup lacks a state's file if that was damaged, or if a release before 0.4.0 took the backup.
+    A backup may lack a state's file, for example because that was damaged.
     """
     database.write(f"DELETE FROM states WHERE {IS_PRETRAINED} OR run NOT IN ({_COMPLETED_RUNS})")  # noqa: S608 - constant SQL
 

@@ -157,7 +157,7 @@ class Concern(msgspec.Struct, frozen=True):
     Args:
         key: the keys of these differences, separated by spaces.
         text: what subtracting the answers could reveal, and why.
-        is_indirect: true only in records of 0.4.0, for a concern about a part of an expression.
+        is_indirect: whether the concern is about a part of an expression; only stored reviews have such.
     """
 
     key: str

@@ -46,7 +46,7 @@ class ResultList(Message, frozen=True):
     """The location of a run's results.
 
     Args:
-        roles: one entry per role; none for a run that release 0.2.0 admitted.
+        roles: one entry per role; none if the run's description does not say what they keep.
     """
 
     tag = "hansa.api.result-list/1"

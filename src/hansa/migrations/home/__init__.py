@@ -1,1 +1,1 @@
-"""Readers and converters for the hub and node homes of release 0.1.0."""
+"""Converts the home of a hub or a node: :mod:`.upgrade` before its database is opened, and :mod:`.rows` afterwards."""

@@ -13,19 +13,24 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from hansa.core.message import Message, decode, from_fields, open_fields, tag_in
+from hansa.core.message import Message, decode, fields_of, from_fields, open_fields, tag_in
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import MalformedMessage
-from hansa.migrations.home.summaries import complete_summary, infer_row_dependence, upgrade_plan_description
+from hansa.migrations.home.summaries import (
+    complete_summary,
+    infer_row_dependence,
+    mark_saved_models,
+    upgrade_plan_description,
+)
 from hansa.migrations.statements import upgrade_statement
 
-_FORMER_OFFERS: Final = (
+FORMER_OFFERS: Final = (
     "hansa.control.offer/1",
     "hansa.control.offer-with-lineage/1",
     "hansa.control.offer-with-bundle/1",
 )
-_FORMER_STARTS: Final = (
+FORMER_STARTS: Final = (
     "hansa.control.start/1",
     "hansa.control.start-with-schema/1",
     "hansa.control.start-with-schema/2",
@@ -37,12 +42,12 @@ _FEATURES_WITH_SCHEMA: Final = frozenset(("BENDS", "PROPOSED_TREES"))
 
 def read_offer(frame: bytes) -> Offer:
     """Decode a stored offer, or raise ``MessageError`` if it is damaged."""
-    return _read(frame, Offer, _FORMER_OFFERS, lambda _: None)
+    return _read(frame, Offer, FORMER_OFFERS, lambda _: None)
 
 
 def read_start(frame: bytes) -> Start:
     """Decode a stored start, or raise ``MessageError`` if it is damaged."""
-    return _read(frame, Start, _FORMER_STARTS, lambda fields: fields.pop("protocol", None))
+    return _read(frame, Start, FORMER_STARTS, lambda fields: fields.pop("protocol", None))
 
 
 def read_description(frame: bytes) -> Described:
@@ -52,9 +57,15 @@ def read_description(frame: bytes) -> Described:
     return replace(
         described,
         summary=complete_summary(described.summary),
+        roles=described.roles if described.row_dependence else mark_saved_models(described),
         row_dependence=described.row_dependence or infer_row_dependence(described),
         statement=None if described.statement is None else upgrade_statement(described.statement),
     )
+
+
+def is_described_before_0_6(frame: bytes) -> bool:
+    """Return whether a release before 0.6.0 wrote a stored description, which then has no ``row_dependence``."""
+    return "row_dependence" not in fields_of(frame)
 
 
 def _read[M: Message](

@@ -3,9 +3,7 @@
 A *frame* is an encoded message. A row holds it either inline, or as the name of a file (a *blob*) in the spool folder.
 The conversion first copies the old tables into today's schema, and then upgrades each frame.
 
-Messages in transit are not converted. A program of today does not replay the effects that one of 0.1.0 recorded, and
-a sealed envelope cannot be rewritten. Each active run instead continues from its saved states as a new attempt, as it
-does after a power loss.
+Messages in transit are not converted, because no run of 0.1.0 continues; see :mod:`.unfinished_runs`.
 """
 
 from __future__ import annotations
@@ -23,9 +21,8 @@ import msgspec
 from hansa.core.message import Message, decode, encode, open_fields, tag_in
 from hansa.core.protocol import Progress
 from hansa.deployment.identity.files import write_private
-from hansa.deployment.identity.names import HUB
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import ACTIVE, UNDER_WAY, Database, Journal, Mailbox, NodeRunTable, RunTable
+from hansa.deployment.store import ACTIVE, UNDER_WAY, Database, Journal, Mailbox
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Submit
@@ -35,8 +32,6 @@ from hansa.errors import MessageError, StoreError
 from hansa.migrations.frames import BufferOrder, buffer_order, upgrade_frame
 from hansa.migrations.home.description import upgrade_description
 from hansa.migrations.home.schema import RENAMED_TABLES
-
-CAUSE: Final = "interrupted by the upgrade from Hansa 0.1.0"
 
 _NOT_COPIED: Final = ("deliveries", "steps", "blobs", "blob_sources")
 """The tables that are not filled from the old database. :class:`_RowConverter` rebuilds ``blobs``."""
@@ -51,13 +46,12 @@ _COLUMNS: Final[tuple[tuple[str, str, type[Message]], ...]] = (
 """The other columns that hold frames, and their classes."""
 
 
-def convert_database(source: Path, target: Path, now: float, *, restoring: bool) -> None:
+def convert_database(source: Path, target: Path, *, restoring: bool) -> None:
     """Write the content of a 0.1.0 database, in today's format, to a new one. The source is only read.
 
     Args:
         source: the old database, with its ``spool`` beside it. No process has it open.
         target: the new database, in an empty folder. Spooled frames that change are written to ``spool`` beside it.
-        now: POSIX seconds.
         restoring: whether the source comes from a backup, which lacks the spooled frames of unfinished runs.
 
     Raises:
@@ -73,9 +67,10 @@ def convert_database(source: Path, target: Path, now: float, *, restoring: bool)
             if restoring:
                 _drop_unfinished(database)
             _RowConverter(database, source.with_name("spool"), spool).convert()
-        if not restoring:
-            _restart_active_runs(database, Mailbox(database, spool), now)
-            database.commit()
+
+        journal = Journal(database, Mailbox(database, spool))
+        for run in journal.runs():
+            journal.rewind(run)
 
     target.with_suffix(".lock").unlink()
 
@@ -157,33 +152,6 @@ def _drop_unfinished(database: Database) -> None:
     )
     statement = f"DELETE FROM results WHERE run IN (SELECT run FROM node_runs WHERE state IN ({under_way}))"  # noqa: S608
     database.write(statement, *UNDER_WAY)
-
-
-def _restart_active_runs(database: Database, mailbox: Mailbox, now: float) -> None:
-    """End the current attempt of each active run; the hub queues the next, and a node keeps its owner's approval."""
-    journal = Journal(database, mailbox)
-    hub_runs = RunTable(database, mailbox)
-    node_runs = NodeRunTable(database, clock=lambda: now)
-    for run in journal.runs():
-        journal.rewind(run)
-
-    for record in hub_runs.all(ACTIVE):
-        run = record.run
-        mailbox.end_run(run)
-
-        for host in dict.fromkeys(seat.host for seat in hub_runs.seats(run) if seat.host != HUB):
-            tags = (packets.Offer.tag, packets.Start.tag)
-            mailbox.withdraw(host, tags, lambda frame: open_fields(frame)["run"] == run)  # noqa: B023 - called at once
-            mailbox.put_control(host, packets.control(packets.End(run, record.attempt, "stopped", CAUSE)))
-
-        hub_runs.clear_answers(run)
-        hub_runs.set(run, status="queued", attempt=record.attempt + 1)
-        hub_runs.add_event(now, run, "status", f"{CAUSE}; resumes from its saved state")
-
-    for offered in node_runs.all(UNDER_WAY):
-        if offered.state in ("approved", "accepted", "started"):
-            node_runs.preapprove_next_attempt(offered.run, now)
-        node_runs.set_state(offered.run, "ended", CAUSE)
 
 
 @final

@@ -96,7 +96,7 @@ RENAMED_TABLES: Final = {
 """The name in 0.1.0 of each table that has another one today."""
 
 
-def has_legacy_schema(connection: sqlite3.Connection) -> bool:
+def needs_conversion(connection: sqlite3.Connection) -> bool:
     """Return whether an open database has the tables of 0.1.0."""
     return "power" in _table_names(connection)
 

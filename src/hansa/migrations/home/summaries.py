@@ -10,12 +10,14 @@ from hansa.config.built_in_entries import ENTRIES
 from hansa.config.toml import tables_of
 from hansa.core.protocol.role import RowDependence
 from hansa.deployment.wire.plan_summary import PlanSummary, StageSummary
-from hansa.deployment.wire.worker_messages import Described
+from hansa.deployment.wire.worker_messages import Described, RoleSummary
 from hansa.migrations import stored_plan
 from hansa.migrations.settings_files import upgrade_keys, upgrade_name
 
 _TRAIN_TASK: Final = "hansa.train-task/2"
 """The tag by which a plugin that uses the built-in client is known."""
+_MODEL_TAGS: Final = ("hansa.train-task/", "hansa.peer-model/", "hansa.leaf-task/", "hansa.tree-task/")
+"""The tags by which the protocols are known that train one model, or one for each peer."""
 
 
 def upgrade_plan_description(stored: Described) -> Described:
@@ -49,6 +51,15 @@ def complete_summary(summary: PlanSummary) -> PlanSummary:
     if summary.protocol in ("analysis", "boosting"):
         safeguards = structs.replace(safeguards, noise_bounds_persons=True)
     return structs.replace(summary, safeguards=safeguards)
+
+
+def mark_saved_models(stored: Described) -> dict[str, RoleSummary]:
+    """Return the roles of a plan that a release up to 0.5.0 described, with those marked whose checkpoints hold a model."""
+    if not any(tag.startswith(_MODEL_TAGS) for tag in stored.classes):
+        return stored.roles
+    return {
+        name: structs.replace(role, saves_model=True) if role.starts else role for name, role in stored.roles.items()
+    }
 
 
 def infer_row_dependence(stored: Described) -> RowDependence:

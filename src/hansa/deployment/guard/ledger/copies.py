@@ -207,7 +207,7 @@ class Ledger:
             self.gaps.confirm(gap_id, data)
 
     def _complete_log(self, logged: _LoggedLedger) -> None:
-        """Append what the log lacks, because it is new or an earlier release wrote it."""
+        """Append the part of the ledger that the log lacks."""
         # The gaps come first, so that no log ever looks more complete than it is.
         for gap in self.gaps.all():
             if gap not in logged.gaps:

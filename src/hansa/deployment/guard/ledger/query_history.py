@@ -164,7 +164,7 @@ class QueryHistory:
         del self._unreleased[run]
 
     def list_unsketched(self, data: str) -> dict[str, list[Answered]]:
-        """Return, by run, the exact queries without sketches: those of an earlier release, or of a lost database."""
+        """Return, by run, the exact queries without sketches, such as those of a lost database."""
         unchecked = self._read_index(data).unchecked
         for run, query in self._list_missed(data):
             if query.question and query not in unchecked.setdefault(run, []):
@@ -176,7 +176,7 @@ class QueryHistory:
         return dict(unchecked)
 
     def resolve_earlier_queries(self) -> None:
-        """Add the columns that they read to the queries that an earlier release recorded only as the plan spelled them."""
+        """Add the columns that they read to the queries that are recorded only as the plan spelled them."""
         queries = self._ledger.queries
         for run, data, query in queries.all():
             resolved = self._add_read_columns(self._runs.described(run), query)
@@ -239,7 +239,7 @@ class QueryHistory:
         if described is None or not described.data_use:
             return query
 
-        # An earlier release recorded only `columns`. A record that came from the hub may have any index.
+        # A description may have only `columns`, and a record that came from the hub may have any index.
         use = described.data_use
         columns_by_index = dict(enumerate(use.columns_by_query or ()))
         read_columns = columns_by_index.get(query.index, use.columns)

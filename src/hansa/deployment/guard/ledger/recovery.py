@@ -86,7 +86,7 @@ class LedgerRecovery:
         if not self._ledger.is_empty():
             return
 
-        # A release before 0.4.0 neither marked its ledger as used nor copied it, but its log shows the runs' messages.
+        # A log without a copy of the ledger still shows the runs' messages.
         if self._ledger.was_used() or (lost_database and self._ledger.has_sent_messages()):
             self._add_gap(f"lost-{epoch}", "lost")
 

@@ -41,7 +41,7 @@ def list_settings(statement: Statement) -> dict[str, Any]:
 def format_claims(claims: tuple[DPClaim, ...]) -> str:
     """Return DP claims as an approval stores them.
 
-    The epsilon for a replaced record is left out. It follows from the other terms, and earlier releases' approvals lack it.
+    The epsilon for a replaced record is left out. It follows from the other terms.
     """
     return re.sub(r", example_replace_epsilon=[^,)]*", "", repr(claims))
 

@@ -67,7 +67,7 @@ def _find_needed_edge_nodes(plan: Described, seats: Sequence[Seat], offline: Col
     if not edges or plan.summary.terms.skips:
         return set()
 
-    # Only the privacy statement holds the protocol's settings, and a description from an earlier release has none.
+    # Only the privacy statement holds the protocol's settings, and a stored description may have none.
     if plan.statement is None:
         return set()
 

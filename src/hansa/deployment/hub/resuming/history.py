@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from hansa.deployment.hub.run_events import request_of, shape_of
+from hansa.deployment.hub.run_events import shape_of
 from hansa.deployment.store import Record, Seat
 from hansa.deployment.store.tables.attempts import Attempt
 from hansa.deployment.wire import events
@@ -19,13 +19,6 @@ def describe_attempt(record: Record, seats: Sequence[Seat]) -> Attempt:
     plan = record.described
     parties = tuple(seat.party for seat in seats if plan.is_one_of_several(seat.party))
     return Attempt(record.attempt, parties, shape_of(plan, seats), after_round=record.round)
-
-
-def infer_attempt(record: Record, seats: Sequence[Seat]) -> Attempt:
-    """Return the last attempt at a run that a release before 0.4.0 started, and of which it kept only the seats."""
-    required_all = not request_of(record).least
-    started = [seat for seat in seats if required_all or seat.answer == "accepted"]
-    return describe_attempt(record, started)
 
 
 def find_change(previous: Attempt | None, current: Attempt) -> events.PartiesChanged | None:

@@ -17,7 +17,6 @@ from hansa.deployment.client import credentials_at
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.settings import HubLimits, NodeLimits, load_hub, load_node
-from hansa.deployment.machine.upgrade import needs_upgrade
 from hansa.deployment.operations.doctor.budgets import check_budgets
 from hansa.deployment.operations.doctor.diagnostic import Diagnostic
 from hansa.deployment.operations.doctor.identity import (
@@ -44,6 +43,7 @@ from hansa.deployment.operations.doctor.start import check_background_tasks, che
 from hansa.deployment.operations.doctor.storage import check_storage
 from hansa.deployment.operations.doctor.witness import check_cosigned_checkpoints, check_witnessed_log
 from hansa.errors import ConfigError, HansaError, MissingPart
+from hansa.migrations.home.upgrade import needs_upgrade
 
 CHECK_GATEWAY: Final[Service[Callable[[Path, GatewaySettings], Iterator[Diagnostic]]]] = Service(
     "hansa.fleet.diagnostics"
@@ -67,7 +67,7 @@ def diagnose(home: Path, *, deep: bool = False, codebook: Mapping[str, Any] | No
     yield check_disk(home, MIN_FREE_BYTES)
     yield from check_background_tasks(home)
     if needs_upgrade(home):
-        text = "written by Hansa 0.1.0; the next start of its hub or node upgrades it, so run first: hansa backup FILE"
+        text = "its files have an outdated format; the next start of its hub or node upgrades it, so run first: hansa backup FILE"
         yield Diagnostic("warning", "home", text)
 
     is_hub = has_identity(home / "operator") or (home / "authority").exists()

@@ -162,7 +162,7 @@ def _check_stored(home: Path, file: Path, store: Store) -> Iterator[Diagnostic]:
         yield Diagnostic("ok", "stored data", summary)
 
     if tally.unverifiable_runs:
-        text = f"cannot be verified, because an earlier release stored it without a digest: the runs {_name_runs(tally.unverifiable_runs)}"
+        text = f"cannot be verified, because it was stored without a digest: the runs {_name_runs(tally.unverifiable_runs)}"
         yield Diagnostic("warning", "stored data", text)
 
 

@@ -128,7 +128,7 @@ MIGRATIONS: Final[Sequence[str]] = (
     CREATE TABLE notifications (
         id TEXT PRIMARY KEY, body BLOB, created REAL NOT NULL, attempts INTEGER NOT NULL, due REAL NOT NULL);
     """,
-    # The codes of hansa.core.codes. NULL marks a row of an older release, which has only its sentence.
+    # The codes of hansa.core.codes.
     """
     ALTER TABLE events ADD COLUMN detail BLOB;
     ALTER TABLE seats ADD COLUMN detail BLOB;
@@ -160,7 +160,7 @@ MIGRATIONS: Final[Sequence[str]] = (
     CREATE TABLE data_versions (run TEXT PRIMARY KEY, bound BLOB NOT NULL);
     ALTER TABLE seats ADD COLUMN data BLOB;
     """,
-    # The SHA-256 of stored frames. NULL marks a row of an older release, which cannot be verified.
+    # The SHA-256 of stored frames. A row with NULL cannot be verified.
     """
     ALTER TABLE runs ADD COLUMN digest TEXT;
     ALTER TABLE states ADD COLUMN digest TEXT;
@@ -224,6 +224,11 @@ MIGRATIONS: Final[Sequence[str]] = (
     ALTER TABLE seats ADD COLUMN protocol INTEGER;
     CREATE TABLE person_charges (run TEXT PRIMARY KEY);
     CREATE TABLE evaluated_models (run TEXT PRIMARY KEY, digest TEXT NOT NULL);
+    """,
+    # A row asks the next start for a conversion that SQL cannot express; see hansa.migrations.home.rows.
+    """
+    CREATE TABLE pending_conversions (name TEXT PRIMARY KEY);
+    INSERT INTO pending_conversions VALUES ('rows');
     """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""

@@ -14,10 +14,10 @@ from hansa.core.platforms import open_private
 from hansa.deployment.process.disk import DISK_FULL_HINT, is_full, nearly_full, reason
 from hansa.deployment.store.backends import migrations
 from hansa.errors import StoreError
-from hansa.migrations.home.schema import has_legacy_schema
+from hansa.migrations.home.schema import needs_conversion
 
 APPLICATION_ID: Final = int.from_bytes(b"HNSD")
-"""The magic number at byte 68 of the file. Releases before 0.3.0 left it 0."""
+"""The magic number at byte 68 of the file. It is 0 until :func:`migrate` sets it."""
 DAMAGE_REMEDY: Final = (
     "restore a backup into a new home (hansa restore), and keep the damaged file; "
     'without a backup, see "Damaged files" in the troubleshooting guide'
@@ -155,15 +155,15 @@ def require_supported(connection: sqlite3.Connection) -> None:
     """Check that :func:`migrate` can bring a database to the newest version.
 
     Raises:
-        StoreError: it belongs to another application, is newer than this program, or is one of 0.1.0.
+        StoreError: it belongs to another application, is newer than this program, or must be converted first.
     """
     (application,) = connection.execute("PRAGMA application_id").fetchone()
     if application not in (0, APPLICATION_ID):
         raise StoreError(f"it is not a Hansa database (application_id {application & 0xFFFFFFFF:#010x})")
 
     migrations.require_known(connection.execute("PRAGMA user_version").fetchone()[0])
-    if has_legacy_schema(connection):
-        raise StoreError("it was written by Hansa 0.1.0; start its hub or node to upgrade the home")
+    if needs_conversion(connection):
+        raise StoreError("its tables have an outdated layout; start its hub or node to upgrade the home")
 
 
 def migrate(connection: sqlite3.Connection) -> None:
@@ -177,7 +177,7 @@ def migrate(connection: sqlite3.Connection) -> None:
     migrations.require_known(version)
     (application,) = connection.execute("PRAGMA application_id").fetchone()
     steps = migrations.MIGRATIONS[version:]
-    if steps or application != APPLICATION_ID:  # A database of an earlier release may lack only the application ID.
+    if steps or application != APPLICATION_ID:  # A database may lack only the application ID.
         header = f"PRAGMA user_version = {len(migrations.MIGRATIONS)}; PRAGMA application_id = {APPLICATION_ID}"
         connection.executescript(f"BEGIN IMMEDIATE; {';'.join(steps)}; {header}; COMMIT;")
 

@@ -16,7 +16,7 @@ _ALL_RUNS: Final = ""
 
 @final
 class DefinitionTable:
-    """The approvals of definitions. Only release 0.4.0 stored any that hold for a single run."""
+    """The approvals of definitions."""
 
     def __init__(self, database: Database) -> None:
         self._db = database

@@ -12,7 +12,7 @@ from typing import Final, final
 import msgspec
 
 from hansa.core.codes import Code, decode_code, encode_code
-from hansa.core.message import encode
+from hansa.core.message import decode, encode
 from hansa.core.table.run_schema import RunSchema
 from hansa.deployment.store.database import Database
 from hansa.deployment.store.digests import compute_digest
@@ -28,8 +28,6 @@ from hansa.deployment.wire.definitions import Concern, DefinitionFindings
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.reasons import ANSWER_CODES, DatasetNotBound, Obstacles, OnStandby, PolicyViolation
 from hansa.deployment.wire.worker_messages import Body, Described
-from hansa.migrations.home.control_messages import read_offer, read_start
-from hansa.migrations.home.reasons import upgrade_node_reason
 
 UNDER_WAY: Final = ("offered", "examined", "pending", "approved", "accepted", "started")
 """The states of a run that is still in progress at its node."""
@@ -229,7 +227,7 @@ class NodeRunTable:
         """Return the offer of a known run."""
         if run not in self._offers:
             frame = self._db.read("SELECT offer FROM node_runs WHERE run = ?", run)[0][0]
-            self._remember(read_offer(frame))
+            self._remember(decode(frame, Offer, own=True))
         return self._offers[run]
 
     def _remember(self, offer: Offer) -> None:
@@ -247,7 +245,7 @@ class NodeRunTable:
         """Return the start of a run, once it has begun."""
         rows = self._db.read("SELECT start FROM node_runs WHERE run = ?", run)
         if rows and rows[0][0] is not None:
-            return read_start(rows[0][0])
+            return decode(rows[0][0], Start, own=True)
         return None
 
     def all(self, states: Sequence[str]) -> list[NodeRun]:
@@ -284,14 +282,10 @@ class NodeRunTable:
         code = decode_code(rows[0][0], ANSWER_CODES) if rows else None
         return code if isinstance(code, PolicyViolation | DatasetNotBound | Obstacles) else None
 
-    def last_approved(self, data: str) -> Offer | None:
-        """Return the latest offer on ``data`` that this node approved or started, or None. Release 0.2.0 made it public."""
-        return next(map(self.offer, self.list_approved(data)), None)
-
     def ended_before(self, now: float, until: float, most: int) -> list[str]:
         """Return up to ``most`` runs that had ended by ``until``, in order of end time.
 
-        A run that ended under release 0.3.0 or earlier, or by a restore, may have no end time. It gets ``now``.
+        A run may have no end time, as after a restore. It gets ``now``.
         """
         placeholders = ", ".join("?" for _ in UNDER_WAY)
         statement = f"UPDATE node_runs SET ended = ? WHERE ended IS NULL AND state NOT IN ({placeholders})"  # noqa: S608
@@ -410,6 +404,4 @@ def _count_parties(offer: Offer) -> int:
 
 
 def _decode_run(run: str, state: str, reason: str, since: float, detail: bytes | None) -> NodeRun:
-    if detail is None:  # an older release stored the state
-        detail = upgrade_node_reason(state, reason)
-    return NodeRun(run, state, reason, since, code=decode_code(detail, ANSWER_CODES))
+    return NodeRun(run, state, reason, since, code=decode_code(detail or b"", ANSWER_CODES))

@@ -39,7 +39,7 @@ class ParticipationTable:
         return [Participation(*row) for row in rows]
 
     def list_unrecorded(self) -> list[str]:
-        """Return the runs that have started but are in no node's list, because an earlier release started them."""
+        """Return the runs that have started but are in no node's list."""
         # The column `started` is already set while a run waits for its parties.
         rows = self._db.read(
             "SELECT run FROM runs WHERE run NOT IN (SELECT run FROM participations)"

@@ -123,10 +123,6 @@ class ExpenseTable:
         )
         return [str(run) for (run,) in rows]
 
-    def list_budgeted(self) -> list[str]:
-        """Return the runs with a privacy spend that the node has not forgotten."""
-        return [str(run) for (run,) in self._db.read("SELECT run FROM expenses JOIN node_runs USING (run)")]
-
     def mark_replace_one(self, run: str) -> None:
         """Record that a run's privacy spend holds under replace-one adjacency."""
         ((expense,),) = self._db.read("SELECT expense FROM expenses WHERE run = ?", run)

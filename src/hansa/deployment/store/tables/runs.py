@@ -16,7 +16,7 @@ from typing import Any, Final, final
 import msgspec
 
 from hansa.core.codes import Code, decode_code, encode_code
-from hansa.core.message import encode
+from hansa.core.message import decode, encode
 from hansa.deployment.store.database import Database
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.store.tables.mailbox import Mailbox
@@ -24,8 +24,6 @@ from hansa.deployment.wire.api import Event
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body, Described
-from hansa.migrations.home import reasons
-from hansa.migrations.home.control_messages import read_description
 
 ACTIVE: Final = ("joining", "running")
 """The states in which a run occupies machines."""
@@ -58,7 +56,7 @@ class Record:
         round: the last reported round.
         created, started, ended: POSIX seconds.
         attempt: starts at 1 and increases with each resume.
-        anew: whether the run must restart as a new run, because a machine lost its state in a restore from backup.
+        anew: whether the run must restart as a new run, because its saved state is lost or cannot be used.
         result: the server's result, if the hub has it.
     """
 
@@ -388,7 +386,7 @@ class RunTable:
             *clause_values,
             last,
         )
-        return [_decode_event(row) for row in rows]
+        return [Event(*row) for row in rows]
 
     def sent_since(self, run: str, since: float) -> dict[str, tuple[int, int]]:
         """Return each party's message count and bytes since ``since``, computed from the run's events."""
@@ -433,7 +431,7 @@ def _find_end_of_page(sizes: Sequence[tuple[int, int]], after: int) -> int:
 @lru_cache(maxsize=16)
 def decode_description(frame: bytes) -> Described:
     """Decode a plan's description. Cached, because a hub or node reads a run's record several times per round."""
-    return read_description(frame)
+    return decode(frame, Described, own=True)
 
 
 def _decode_seat(
@@ -446,18 +444,9 @@ def _decode_seat(
     finished: int,
     detail: bytes | None,
 ) -> Seat:
-    if detail is None:  # an older release stored the answer
-        detail = reasons.upgrade_reason(answer, reason)
-
     decoded = None if shape is None else msgspec.json.decode(shape, type=DataShape)
-    code = decode_code(detail, ANSWER_CODES)
+    code = decode_code(detail or b"", ANSWER_CODES)
     return Seat(party, host, answer, reason, address, decoded, finished, code=code)
-
-
-def _decode_event(row: Sequence[Any]) -> Event:
-    event = Event(*row)
-    *_, detail = row
-    return reasons.upgrade_event(event) if detail is None else event
 
 
 def _decode_record(run: str, name: str, kind: str, owner: str, *rest: Any) -> Record:

@@ -1,6 +1,6 @@
 """The upgrade of a hub's or a node's home that release 0.1.0 wrote.
 
-Homes of later releases need only the migrations of their database, which are one transaction. A home of 0.1.0 also
+Homes of later releases need only the migrations of their database and :mod:`.rows`, each of which is one transaction. A home of 0.1.0 also
 has old frames in its spool and an old audit log, so its files are converted together
 (:mod:`hansa.deployment.machine.staging`).
 """
@@ -104,7 +104,7 @@ def _convert(credentials: Credentials, database: Path, folder: Path, now: float,
         # Without a database to convert, the new log is the commit point.
         return list(reversed(log_files))
 
-    convert_database(database, folder / database.name, now, restoring=restoring)
+    convert_database(database, folder / database.name, restoring=restoring)
     spool_files = [f"spool/{file.name}" for file in sorted((folder / "spool").iterdir())]
     return [database.name, *spool_files, *log_files]
 

@@ -1,0 +1,136 @@
+"""Converts the rows that releases up to 0.8.0 left in a home's database, once.
+
+SQL cannot do this, because most of these rows hold encoded messages. Migration 31 of the schema therefore only notes in
+``pending_conversions`` that it is due. A row that cannot be decoded stays as it is, so that its reader reports the damage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from hansa.core.message import Message, encode
+from hansa.deployment.store import Database, Mailbox
+from hansa.deployment.store.tables.privacy_spend import ExpenseTable
+from hansa.deployment.wire.api import Event
+from hansa.errors import HansaError
+from hansa.migrations.home import control_messages, reasons, unfinished_runs
+
+_CONVERSION: Final = "rows"
+_MESSAGE_COLUMNS: Final[tuple[tuple[str, str, Callable[[bytes], Message]], ...]] = (
+    ("runs", "described", control_messages.read_description),
+    ("node_runs", "described", control_messages.read_description),
+    ("node_runs", "offer", control_messages.read_offer),
+    ("node_runs", "start", control_messages.read_start),
+)
+_DAMAGE: Final = (HansaError, msgspec.MsgspecError, LookupError, TypeError)
+
+
+def convert_rows(database: Database, mailbox: Mailbox, now: float) -> None:
+    """Bring the rows of a hub's or a node's database to today's form in one transaction, unless that has been done.
+
+    Raises:
+        StoreError: the database cannot be read or written.
+    """
+    if not database.read("SELECT 1 FROM pending_conversions WHERE name = ?", _CONVERSION):
+        return
+
+    with database.transaction():
+        # Only the stored forms tell which release began a run.
+        outdated_runs = unfinished_runs.list_outdated(database)
+
+        _convert_messages(database)
+        _add_codes(database)
+        _add_used_versions(database)
+        _mark_replace_one_expenses(database)
+        _reword_standing_approvals(database)
+
+        # The attempts that were under way end with the upgrade, so no node needs their offers and starts.
+        former_tags = (*control_messages.FORMER_OFFERS, *control_messages.FORMER_STARTS)
+        for (peer,) in database.read("SELECT DISTINCT peer FROM outbox"):
+            mailbox.withdraw(peer, former_tags, lambda _: True)
+
+        unfinished_runs.end_outdated(database, mailbox, outdated_runs, now)
+        database.write("DELETE FROM pending_conversions WHERE name = ?", _CONVERSION)
+
+
+def _convert_messages(database: Database) -> None:
+    """Encode the description, the offer and the start of each run with today's classes, one run at a time."""
+    for table, column, read in _MESSAGE_COLUMNS:
+        for (run,) in database.read(f"SELECT run FROM {table} WHERE {column} IS NOT NULL"):  # noqa: S608 - our own names
+            ((frame,),) = database.read(f"SELECT {column} FROM {table} WHERE run = ?", run)  # noqa: S608
+            try:
+                converted = encode(read(bytes(frame)))
+            except _DAMAGE:
+                continue
+            database.write(f"UPDATE {table} SET {column} = ? WHERE run = ?", converted, run)  # noqa: S608
+
+
+def _add_codes(database: Database) -> None:
+    """Give the answers, states and events of releases up to 0.3.0 the codes that their sentences state."""
+    for run, party, answer, reason in database.read(
+        "SELECT run, party, answer, reason FROM seats WHERE detail IS NULL"
+    ):
+        detail = reasons.upgrade_reason(answer, reason)
+        database.write("UPDATE seats SET detail = ? WHERE run = ? AND party = ?", detail, run, party)
+
+    for run, state, reason in database.read("SELECT run, state, reason FROM node_runs WHERE detail IS NULL"):
+        database.write("UPDATE node_runs SET detail = ? WHERE run = ?", reasons.upgrade_node_reason(state, reason), run)
+
+    columns = "number, time, run, kind, party, round, text, data"
+    for (run,) in database.read("SELECT DISTINCT run FROM events WHERE detail IS NULL"):
+        for row in database.read(f"SELECT {columns} FROM events WHERE run = ? AND detail IS NULL", run):  # noqa: S608
+            event = reasons.upgrade_event(Event(*row))
+            statement = "UPDATE events SET data = ?, detail = ? WHERE number = ?"
+            database.write(statement, event.progress, event.detail, event.number)
+
+
+def _add_used_versions(database: Database) -> None:
+    """Record on which version of its data each run has computed. Up to 0.5.0, only the bound version was stored."""
+    for run, encoded in database.read("SELECT run, bound FROM data_versions"):
+        with suppress(msgspec.DecodeError, LookupError, TypeError):
+            bound = msgspec.json.decode(encoded)
+            has_begun = database.read("SELECT 1 FROM programs WHERE run = ? AND (live = 1 OR time > 0)", run)
+            if "used" in bound or not has_begun:
+                continue
+
+            # If a resumed run has had two versions, its state may stem from either.
+            is_unknown = bound["attempt"] > 1 and bool(bound.get("previous"))
+            fingerprint = "" if is_unknown else bound["version"]["fingerprint"]
+            bound["used"] = {"attempt": bound["attempt"], "fingerprint": fingerprint}
+            database.write("UPDATE data_versions SET bound = ? WHERE run = ?", msgspec.json.encode(bound), run)
+
+
+def _mark_replace_one_expenses(database: Database) -> None:
+    """Give the ledger's entries of 0.2.0, which stored no adjacency, that of their run's privacy statement."""
+    ledger = ExpenseTable(database)
+    for run, frame in database.read("SELECT run, described FROM expenses JOIN node_runs USING (run)"):
+        try:
+            statement = control_messages.read_description(frame).statement
+        except _DAMAGE:
+            continue
+
+        # Only the claims that were read from the prose of 0.2.0 name no mechanism.
+        claims = () if statement is None else statement.dp
+        if any(claim.adjacency == "replace-one" and not claim.mechanism for claim in claims):
+            ledger.mark_replace_one(run)
+
+
+def _reword_standing_approvals(database: Database) -> None:
+    """Update a sentence in the approved DP claims. They are compared as text, so the approval would otherwise lapse."""
+    for run, encoded in database.read("SELECT run, approval FROM standing_approvals"):
+        with suppress(msgspec.DecodeError):
+            approval = _reword(msgspec.msgpack.decode(encoded))
+            statement = "UPDATE standing_approvals SET approval = ? WHERE run = ?"
+            database.write(statement, msgspec.msgpack.encode(approval), run)
+
+
+def _reword(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _reword(item) for key, item in value.items()}
+    if isinstance(value, str):
+        return value.replace("nodes (0.3.0 or later) report none", "nodes report none")
+    return value

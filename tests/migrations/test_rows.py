@@ -1,0 +1,66 @@
+"""The conversion of a home's rows, in the cases that the archives of the releases do not have."""
+
+import contextlib
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from hansa.core.message import encode
+from hansa.deployment.process.spool import Spool
+from hansa.deployment.store import Database, Mailbox, NodeRunTable
+from hansa.deployment.store.tables.data_versions import UsedVersion
+from hansa.deployment.store.tables.privacy_spend import ExpenseTable
+from hansa.migrations.home.rows import convert_rows
+
+VERSION = {"fingerprint": "ab", "label": "", "scope": "rows", "settings": ""}
+
+
+@pytest.fixture
+def database(tmp_path):
+    with contextlib.closing(Database(tmp_path / "node.db")) as opened:
+        opened.write("INSERT INTO node_runs (run, state, offer, since) VALUES ('a', 'started', x'', 0)")
+        yield opened
+
+
+@pytest.fixture
+def convert(database, tmp_path):
+    return lambda: convert_rows(database, Mailbox(database, Spool(tmp_path / "spool")), 0.0)
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_refused"), [({}, True), ({"predates_0_6": True}, True), ({"predates_0_6": False}, False)]
+)
+def test_only_a_run_that_began_before_0_6_cannot_continue(database, convert, flags, is_refused):
+    bound = {"attempt": 1, "version": VERSION, **flags}
+    database.write("INSERT INTO data_versions VALUES ('a', ?)", msgspec.json.encode(bound))
+    database.write("INSERT INTO programs (run, party, role, live) VALUES ('a', 'north', 'client', 1)")
+    convert()
+
+    runs = NodeRunTable(database)
+    assert runs.is_forgotten("a") == is_refused
+    assert runs.data_versions.get_used("a") == UsedVersion(1, "ab")
+
+
+@pytest.mark.parametrize(
+    ("change", "adjacency"), [("is added or removed", "add/remove"), ("has other data", "replace-one")]
+)
+def test_expense_of_0_2_gets_the_adjacency_of_its_statement(database, convert, change, adjacency):
+    described = DESCRIBE
+    prose = f"epsilon 1.5 at delta 1e-05, when one party {change}"
+    statement = replace(described.statement, guarantee=prose, facts=None)
+    database.write("UPDATE node_runs SET described = ?", encode(replace(described, statement=statement)))
+    ledger = ExpenseTable(database)
+    ledger.reserve("a", "patients", COST)
+    convert()
+
+    assert [cost.adjacency for cost, _ in ledger.of("patients")] == [adjacency]
+
+
+def test_standing_approval_follows_a_reworded_claim(database, convert):
+    approval = {"run": "a", "terms": {"claims": "view; nodes (0.3.0 or later) report none, and"}}
+    database.write("INSERT INTO standing_approvals VALUES ('a', ?)", msgspec.msgpack.encode(approval))
+    convert()
+
+    ((stored,),) = database.read("SELECT approval FROM standing_approvals")
+    assert msgspec.msgpack.decode(stored) == {"run": "a", "terms": {"claims": "view; nodes report none, and"}}
