@@ -18,8 +18,7 @@ from hansa.cli.app import main
 from hansa.core.message import decode, encode
 from hansa.core.params import Params
 from hansa.core.tensor import Tensor
-from hansa.deployment.guard.policy import Policy, RunRequest, check
-from hansa.errors import ConfigError, MalformedMessage, PolicyRefused, ResumeError
+from hansa.errors import ConfigError, MalformedMessage, ResumeError
 from hansa.horizontal import TrainTask
 from hansa.migrations.frames import buffer_order, upgrade_frame
 from hansa.migrations.messages import TrainTaskV1
@@ -122,22 +121,6 @@ def test_warm_start_from_a_run_without_states(first_release):
     Path("next.toml").write_text(Path("fedadam.toml").read_text() + '\n[inputs]\nmodel = "run:fedadam"\n')
     first = hs.simulate("next.toml").raise_if_failed().history[0]
     assert first.metrics["test_loss"] == pytest.approx(hs.read_run("runs/fedadam").metrics["test_loss"])
-
-
-def test_policy_accepts_the_dpsgd_digest_of_either_release(first_release):
-    plan, former = hs.Plan.load("dpsgd.toml"), hs.read_run("runs/dpsgd").status["digest"]
-    assert plan.digests == ("013f34031f48f8f87b340dea78fb16b6bf292fd7ed2b69421070521773fec6e1", former)
-    assert (str(plan.digest), plan.digest == former, plan.digest != "0" * 64) == (plan.digests[0], True, True)
-
-    def judge(listed, requested):
-        lists = {"protocols": ("dpsgd",), "learners": ("softmax",), "submitters": ("ada",), "data": ("d",)}
-        policy = Policy(**lists, plan_digests=(listed,), min_parties=1)
-        check(policy, plan, RunRequest("r", requested, "ada", "d", ("a", "b", "c"), ""))
-
-    judge(former, plan.digests[0])
-    judge(plan.digests[0], former)
-    with pytest.raises(PolicyRefused, match="digests"):
-        judge("0" * 64, former)
 
 
 def test_dpsgd_plan_with_a_stage_of_the_first_release_opens_with_a_warning():

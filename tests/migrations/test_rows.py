@@ -6,12 +6,15 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+import hansa as hs
 from hansa.core.message import encode
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, Mailbox, NodeRunTable
 from hansa.deployment.store.tables.data_versions import UsedVersion
 from hansa.deployment.store.tables.privacy_spend import ExpenseTable
+from hansa.deployment.worker.description import describe
 from hansa.migrations.home.rows import convert_rows
+from tests.deployment.guard.test_privacy_ledger import COST
 
 VERSION = {"fingerprint": "ab", "label": "", "scope": "rows", "settings": ""}
 
@@ -46,7 +49,7 @@ def test_only_a_run_that_began_before_0_6_cannot_continue(database, convert, fla
     ("change", "adjacency"), [("is added or removed", "add/remove"), ("has other data", "replace-one")]
 )
 def test_expense_of_0_2_gets_the_adjacency_of_its_statement(database, convert, change, adjacency):
-    described = DESCRIBE
+    described = describe(hs.Plan(hs.FedAvg(rounds=2), hs.learners.Softmax()).to_toml())
     prose = f"epsilon 1.5 at delta 1e-05, when one party {change}"
     statement = replace(described.statement, guarantee=prose, facts=None)
     database.write("UPDATE node_runs SET described = ?", encode(replace(described, statement=statement)))

@@ -143,12 +143,6 @@ def test_node_refuses_a_later_attempt_at_an_active_run_but_keeps_its_completed_o
         assert table.results(expected["at a node"]["view"]["run"])
 
 
-def test_pending_offer_is_not_approved_by_the_upgrade(node, expected):
-    execute(node, "UPDATE works SET state = 'pending' WHERE state = 'started'")
-    upgrade_home(node, NOW)
-    assert read_rows(node)["approvals"] == []
-
-
 @pytest.mark.parametrize(("version", "log"), [(4, "kept"), (8, "kept"), (8, "moved"), (8, "replaced"), (8, "put back")])
 def test_home_that_0_2_0_damaged_is_repaired(hub, tmp_path, version, log):
     sound = Path(shutil.copytree(hub, tmp_path / "sound"))
@@ -338,5 +332,5 @@ def test_doctor_announces_the_upgrade(hub):
     before = read_files(hub)
     findings = diagnose(hub)
     # Stops at this finding: later ones dial the recorded address of the hub.
-    assert next(one for one in findings if "0.1.0;" in one.text).verdict == "warning"
+    assert next(one for one in findings if "outdated format;" in one.text).verdict == "warning"
     assert read_files(hub) == before

@@ -567,7 +567,7 @@ class Offers:
             return
 
         if not self._needs_approval(offer, settings):
-            approval = "earlier" if self._runs.is_preapproved(offer) else "automatic"
+            approval = "automatic"
         elif self.standing.find(offer) and self._budgets.query_history.get_request(offer) is None:
             approval = "standing"
         else:
@@ -593,9 +593,7 @@ class Offers:
         has_new_definitions = self._uses_data(offer.run) and self._definitions.needs_owner(offer, policy)
         described = self._runs.described(offer.run)
         sends_open_sums = described is not None and self._uses_data(offer.run) and has_open_sums(described)
-        asks_owner = policy.approval == "manual" or has_new_definitions or (sends_open_sums and policy.holds_risky_runs)
-        # The approval of the previous attempt carries over only if the policy names no approvers.
-        is_manual = asks_owner and (bool(policy.approvers) or not self._runs.is_preapproved(offer))
+        is_manual = policy.approval == "manual" or has_new_definitions or (sends_open_sums and policy.holds_risky_runs)
 
         if described is None or not described.bundle:
             return is_manual

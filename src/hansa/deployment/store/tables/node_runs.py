@@ -36,13 +36,9 @@ COMPLETED: Final = "state = 'ended' AND reason = ''"
 _OFFER_CACHE_SIZE: Final = 16
 """Maximum number of offers cached in memory."""
 _OWNER: Final = ""
-"""The approver of an ``approvals`` row that records a *pre-approval*: the owner's approval extended to the next attempt.
-
-Such a row has no signature. That column holds the attempt's number instead, or ``_NEXT`` until the attempt is offered.
-"""
-_NEXT: Final = "next"
+"""The approver of the ``approvals`` row which records that a standing approval admitted the run."""
 _STANDING: Final = "standing"
-"""What that column holds if a standing approval admitted the run, and must still cover it when it is accepted."""
+"""What that row holds in place of a signature. The approval must still cover the run when it is accepted."""
 
 
 @final
@@ -121,12 +117,9 @@ class NodeRunTable:
 
     def add(self, offer: Offer, now: float) -> None:
         """Store an offer, replacing any earlier attempt at the same run."""
-        keeps_approval = self._has_preapproval(offer.run, _NEXT) and _is_covered_by(offer, self.offer(offer.run))
         self._remember(offer)
         self._db.write("DELETE FROM recalls WHERE run = ?", offer.run)
         self._db.write("DELETE FROM approvals WHERE run = ?", offer.run)
-        if keeps_approval:
-            self.keep_approval(offer.run, _OWNER, str(offer.attempt), now)
 
         self._db.write(
             "INSERT INTO node_runs (run, state, offer, since) VALUES (?, 'offered', ?, ?) ON CONFLICT (run) DO UPDATE SET"
@@ -333,16 +326,8 @@ class NodeRunTable:
         )
 
     def discard_approvals(self, run: str) -> None:
-        """Delete a run's signatures, and any approval that carried over from its previous attempt."""
+        """Delete a run's signatures, and its reliance on a standing approval."""
         self._db.write("DELETE FROM approvals WHERE run = ?", run)
-
-    def preapprove_next_attempt(self, run: str, now: float) -> None:
-        """Extend the owner's approval of a run to its next offer, if that has the same plan, data and parties."""
-        self.keep_approval(run, _OWNER, _NEXT, now)
-
-    def is_preapproved(self, offer: Offer) -> bool:
-        """Return whether the owner's approval of the previous attempt extends to this offer."""
-        return self._has_preapproval(offer.run, str(offer.attempt))
 
     def set_standing(self, run: str, relies: bool, now: float) -> None:
         """Record whether a run relies on a standing approval."""
@@ -353,11 +338,8 @@ class NodeRunTable:
 
     def relies_on_standing(self, run: str) -> bool:
         """Return whether a run relies on a standing approval."""
-        return self._has_preapproval(run, _STANDING)
-
-    def _has_preapproval(self, run: str, attempt: str) -> bool:
         statement = "SELECT 1 FROM approvals WHERE run = ? AND approver = ? AND signature = ?"
-        return bool(self._db.read(statement, run, _OWNER, attempt))
+        return bool(self._db.read(statement, run, _OWNER, _STANDING))
 
     def approvals(self, run: str) -> list[tuple[str, str, float]]:
         """Return a run's approvals as (approver, signature, POSIX time), oldest first."""
@@ -388,19 +370,6 @@ class NodeRunTable:
         """Return the results of this node's programs in a run, by party."""
         rows = self._db.read("SELECT party, tag, size, inline, blob FROM results WHERE run = ?", run)
         return {party: Body(*body) for party, *body in rows}
-
-
-def _is_covered_by(offer: Offer, approved: Offer) -> bool:
-    """Return whether an offer has the plan, submitter and data of an approved one, and the same parties."""
-    is_same_request = (
-        offer.digest == approved.digest and offer.submitter == approved.submitter and offer.data == approved.data
-    )
-    has_known_hosts = offer.hosts.items() <= approved.hosts.items()  # an offer may only count some of them
-    return is_same_request and has_known_hosts and _count_parties(offer) == _count_parties(approved)
-
-
-def _count_parties(offer: Offer) -> int:
-    return len(offer.hosts) + sum(offer.others.values())
 
 
 def _decode_run(run: str, state: str, reason: str, since: float, detail: bytes | None) -> NodeRun:
