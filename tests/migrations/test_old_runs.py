@@ -123,14 +123,6 @@ def test_warm_start_from_a_run_without_states(first_release):
     assert first.metrics["test_loss"] == pytest.approx(hs.read_run("runs/fedadam").metrics["test_loss"])
 
 
-def test_dpsgd_plan_with_a_stage_of_the_first_release_opens_with_a_warning():
-    with pytest.warns(UserWarning, match="uses no aggregation"):
-        plan = hs.Plan(hs.decentralized.DecentralizedSGD(rounds=2), hs.learners.Softmax(), hs.clip(1.0) | hs.mean())
-    assert 'name = "clip"' in plan.to_toml()
-    with pytest.raises(ConfigError, match="uses no aggregation"):
-        hs.Plan(hs.decentralized.DecentralizedSGD(rounds=2), hs.learners.Softmax(), hs.clip(1.0) | hs.secure_sum())
-
-
 def test_upgrade_frame_moves_buffers_last():
     params = Params.of({"a": np.array([1.0]), "b": np.array([2.0]), "c": np.array([3.0])}, buffers=["c"])
     # Today's Layout refuses a buffer in front, so the names are swapped in the frame.

@@ -49,7 +49,7 @@ def test_only_a_run_that_began_before_0_6_cannot_continue(database, convert, fla
     ("change", "adjacency"), [("is added or removed", "add/remove"), ("has other data", "replace-one")]
 )
 def test_expense_of_0_2_gets_the_adjacency_of_its_statement(database, convert, change, adjacency):
-    described = describe(hs.Plan(hs.FedAvg(rounds=2), hs.learners.Softmax()).to_toml())
+    described = describe(hs.Plan(hs.FedAvg(rounds=2, cohort=2), hs.learners.Softmax()).to_toml())
     prose = f"epsilon 1.5 at delta 1e-05, when one party {change}"
     statement = replace(described.statement, guarantee=prose, facts=None)
     database.write("UPDATE node_runs SET described = ?", encode(replace(described, statement=statement)))

@@ -44,6 +44,7 @@ from hansa.errors import ConfigError, PlanError, nearest
 from hansa.learners.metric_traits import MetricTraits
 from hansa.learners.metrics import Better, Metric
 from hansa.migrations import run_folder, stored_plan
+from hansa.migrations.protocol_messages import find_counted_name
 from hansa.plan.exported_learner import EXPORTED, find_original_learner, restore_learner
 from hansa.privacy.statement import Statement
 
@@ -566,6 +567,10 @@ class SavedRun(NotAnEstimator):
             return run_folder.read_statement(self)
         except msgspec.ValidationError, UnicodeEncodeError:  # the latter for a lone surrogate
             return None
+
+    def get_traffic(self, message: str) -> Mapping[str, int]:
+        """Return the message and byte counts of a message type; empty if none was counted."""
+        return self.traffic.get(find_counted_name(message, self.traffic), {})
 
     def number(self, key: str) -> float | None:
         """Return a numeric field of ``status.json``; None if it is missing or not a finite number."""
