@@ -26,7 +26,7 @@ def test_numpy_never_loads_pickles():
 
 
 def test_no_modules_import_each_other_in_a_cycle():
-    """import-linter's cycle contract compares siblings and exempts ``_compat``, so it misses some cycles.
+    """import-linter's cycle contract compares siblings and exempts ``migrations``, so it misses some cycles.
 
     Imports inside functions and under ``TYPE_CHECKING`` count too, since they hide a cycle without removing it.
     """

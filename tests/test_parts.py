@@ -237,7 +237,7 @@ def test_every_service_is_provided_by_a_part_or_an_adapter():
     assert services
     prefixes = tuple(f"{module}." for part in PARTS for module in part.modules)
     for service in services:
-        assert f"{service.provider}.".startswith((*prefixes, "hansa._compat.", "hansa.migrations."))
+        assert f"{service.provider}.".startswith((*prefixes, "hansa.migrations."))
         assert service.load() is not None
 
 

@@ -198,8 +198,7 @@ def test_every_package_declares_exports() -> None:
         if not read_exports(f"hansa.{path.parent.name}")
         and len(list(path.parent.glob("*.py"))) > 1
         and path.parent.parent == SRC
-        and path.parent.name
-        not in ("_compat", "artifacts", "config", "core", "fleet", "migrations", "presentation", "reporting")
+        and path.parent.name not in ("artifacts", "config", "core", "fleet", "migrations", "presentation", "reporting")
     ]
     assert undeclared == []
 

@@ -69,7 +69,7 @@ def render_contracts() -> str:
     """Return the rule that each import contract enforces."""
     rows = ["| Contract | Rule |", "|---|---|"]
     for contract_id, contract in read_contracts().items():
-        rule = contract["name"].replace("separated by |", "of one layer").replace("_compat", "`_compat`")
+        rule = contract["name"].replace("separated by |", "of one layer")
         rows.append(f"| `{contract_id}` | {rule}. |")
     return "\n".join(rows)
 

@@ -18,7 +18,6 @@ SOURCE = Path(hansa.__file__).parent
 OPTION = re.compile(r"(?<![\w\-(\[])--[a-z][a-z0-9-]*[a-z0-9]")
 INVOCATION = re.compile(r"(?:^|(?<=[:'`] )|(?<=['`])|(?<=with )|(?<=run ))hansa ([a-z]+\b[^;'`\n(),]*)")
 FOREIGN = (
-    "_compat/",
     "migrations/",
     "reporting/",
     "presentation/svg_charts.py",
@@ -60,7 +59,7 @@ def list_strings():
     strings = []
     for path in sorted(SOURCE.rglob("*.py")):
         name, code = path.relative_to(SOURCE).as_posix(), path.read_text(encoding="utf-8")
-        if name.startswith("_compat/") or not re.search(r"hansa [a-z]|--[a-z]", code):
+        if name.startswith("migrations/") or not re.search(r"hansa [a-z]|--[a-z]", code):
             continue
         nodes = list(ast.walk(ast.parse(code)))
         pieces = {id(piece) for node in nodes if isinstance(node, ast.JoinedStr) for piece in node.values}

@@ -11,17 +11,15 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.aggregation.contributions import Contribution
 from hansa.artifacts.model_file import UNFINISHED
 from hansa.artifacts.unfinished_model import read_mark
 from hansa.cli.app import main
-from hansa.core.message import decode, encode
+from hansa.core.message import encode
 from hansa.core.params import Params
 from hansa.core.tensor import Tensor
-from hansa.errors import ConfigError, MalformedMessage, ResumeError
+from hansa.errors import ConfigError, ResumeError
 from hansa.horizontal import TrainTask
-from hansa.migrations.frames import buffer_order, upgrade_frame
-from hansa.migrations.messages import TrainTaskV1
+from hansa.migrations.frames import buffer_order, read_saved_model
 from tests.migrations import old_runs
 from tests.migrations.old_runs import CASES, simulate
 
@@ -123,14 +121,11 @@ def test_warm_start_from_a_run_without_states(first_release):
     assert first.metrics["test_loss"] == pytest.approx(hs.read_run("runs/fedadam").metrics["test_loss"])
 
 
-def test_upgrade_frame_moves_buffers_last():
+def test_saved_model_has_its_buffers_last():
     params = Params.of({"a": np.array([1.0]), "b": np.array([2.0]), "c": np.array([3.0])}, buffers=["c"])
     # Today's Layout refuses a buffer in front, so the names are swapped in the frame.
-    old = encode(TrainTaskV1(1, params)).replace(b"\x93\xa1a\xa1b\xa1c", b"\x93\xa1c\xa1a\xa1b")
-    task = decode(upgrade_frame(old), TrainTask)
-    assert (task.params.layout.names, task.params.flat.tolist()) == (("a", "b", "c"), [2, 3, 1])
-    scaffold = encode(Contribution(1, Tensor(np.array([1.0, 2, 3, 0, 5, 6])), 1.0, {}))
-    contribution = decode(upgrade_frame(scaffold, order=buffer_order(old)), Contribution)
-    assert contribution.delta.array.tolist() == [2, 3, 5, 6, 1]
-    with pytest.raises(MalformedMessage):
-        upgrade_frame(old[:-20])
+    old = encode(TrainTask(1, params)).replace(b"\x93\xa1a\xa1b\xa1c", b"\x93\xa1c\xa1a\xa1b")
+
+    saved = read_saved_model(old)
+    assert (saved.params.layout.names, saved.params.flat.tolist()) == (("a", "b", "c"), [2, 3, 1])
+    assert buffer_order(old).apply(Tensor(np.array([4.0, 5, 6]))).array.tolist() == [5, 6, 4]

@@ -8,14 +8,18 @@ from msgspec.structs import replace
 
 import hansa as hs
 from hansa.core.message import encode
+from hansa.core.privacy.allowance import Allowance
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, Mailbox, NodeRunTable
 from hansa.deployment.store.tables.data_versions import UsedVersion
 from hansa.deployment.store.tables.privacy_spend import ExpenseTable
+from hansa.deployment.wire.packets import End
 from hansa.deployment.worker.description import describe
 from hansa.migrations.home.rows import convert_rows
-from tests.deployment.guard.test_privacy_ledger import COST
+from hansa.privacy import GaussianEvent
+from hansa.privacy.renyi_filter import expense
 
+COST = expense(Allowance(2.0, 1e-5, GaussianEvent(4.0), rounds=3, population=2))
 VERSION = {"fingerprint": "ab", "label": "", "scope": "rows", "settings": ""}
 
 
@@ -67,3 +71,11 @@ def test_standing_approval_follows_a_reworded_claim(database, convert):
 
     ((stored,),) = database.read("SELECT approval FROM standing_approvals")
     assert msgspec.msgpack.decode(stored) == {"run": "a", "terms": {"claims": "view; nodes report none, and"}}
+
+
+def test_queued_message_of_a_retired_class_is_withdrawn(database, convert):
+    for seq, tag in enumerate(["hansa.control.answer/1", End.tag]):
+        database.write("INSERT INTO outbox VALUES ('hub', '', ?, '', '', 0, ?, 1, x'00', '')", seq, tag)
+    convert()
+
+    assert database.read("SELECT tag FROM outbox") == [(End.tag,)]

@@ -1,6 +1,6 @@
 """The registry's counterpart for what no plan names: the functions that a package calls, but may not import.
 
-Those are the functions of an optional part, and the adapters in ``hansa._compat`` that ``hansa.core`` needs.
+Those are the functions of an optional part, and a parser in ``hansa.migrations`` that ``hansa.core`` needs.
 
 The core declares a service with its type, and the part registers the implementation. Only the part imports the other, and
 mypy checks both sides::
@@ -21,7 +21,7 @@ from typing import final
 
 @final
 class Service[T]:
-    """A function, or a dataclass of functions, that an optional part or ``hansa._compat`` provides.
+    """A function, or a dataclass of functions, that an optional part provides.
 
     Args:
         provider: the module that calls :meth:`provide` when it is imported.

@@ -28,38 +28,21 @@ from hansa.errors import MalformedMessage, MessageError
 Fields: TypeAlias = dict[str, Any]
 
 _CLASSES: Final = {
-    "hansa.api.fetch/1": "hansa.deployment.wire.api:Fetch",
-    "hansa.api.member-list/1": "hansa.deployment.wire.api:MemberList",
     "hansa.api.submit/1": "hansa.deployment.wire.api:Submit",
     "hansa.buffer-state/1": "hansa.horizontal.fedbuff:BufferState",
-    "hansa.computed/1": "hansa.core.replay:Computed",
-    "hansa.contribution/1": "hansa.aggregation.contributions:Contribution",
-    "hansa.control.approve/1": "hansa.deployment.node.owner_messages:Approve",
-    "hansa.control.kept-list/1": "hansa.deployment.node.owner_messages:KeptList",
     "hansa.control.offer/1": "hansa.deployment.wire.packets:Offer",
     "hansa.control.report/1": "hansa.deployment.wire.packets:Report",
     "hansa.control.start/1": "hansa.deployment.wire.packets:Start",
     "hansa.cycle-state/1": "hansa.horizontal.cyclic:CycleState",
-    "hansa.evaluate-task/1": "hansa.horizontal.engine.evaluation:EvaluateTask",
-    "hansa.link.sending/1": "hansa.deployment.wire.packets:Sending",
     "hansa.party-state/1": "hansa.horizontal.engine.party_state:PartyState",
-    "hansa.peer-model/1": "hansa.decentralized.d_psgd:PeerModel",
     "hansa.peer-state/1": "hansa.decentralized.rounds:PeerState",
     "hansa.progress/1": "hansa.core.protocol:Progress",
     "hansa.round-state/1": "hansa.horizontal.engine.server:RoundState",
-    "hansa.train-task/1": "hansa.horizontal.engine.client:TrainTask",
     "hansa.worker.result/1": "hansa.deployment.wire.worker_messages:Result",
 }
-"""Today's class for each tag whose frames may differ. The frames of all other tags of 0.1.0 are still canonical."""
+"""Today's class for each tag in a home whose frames may differ. The frames of all other tags of 0.1.0 are still canonical."""
 
-_NESTING: Final = frozenset(
-    {
-        "hansa.control.kept-list/1",
-        "hansa.control.report/1",
-        "hansa.link.sending/1",
-        "hansa.peer-state/1",
-    }
-)
+_NESTING: Final = frozenset({"hansa.control.report/1", "hansa.peer-state/1"})
 """The tags whose frames hold other frames. Such a frame can be canonical itself and still hold an old one."""
 
 
@@ -69,25 +52,14 @@ class BufferOrder:
 
     Args:
         index: for each element of the new vector, its position in the old one.
-        trained: the number of elements that are not buffers.
     """
 
     index: Array
-    trained: int
 
     def apply(self, tensor: Tensor) -> Tensor:
-        """Return a model-sized vector, or a SCAFFOLD contribution, in today's order."""
-        size = len(self.index)
+        """Return a model-sized vector in today's order, and any other tensor as it is."""
         flat = tensor.array
-        if flat.shape == (size,):
-            return Tensor(flat[self.index])
-        if flat.shape != (2 * size,):
-            return tensor
-
-        # 0.1.0 sent [delta, control variate], both with buffers. Today the buffers' delta follows both, once.
-        delta = flat[:size][self.index]
-        variate = flat[size:][self.index]
-        return Tensor(np.concatenate([delta[: self.trained], variate[: self.trained], delta[self.trained :]]))
+        return Tensor(flat[self.index]) if flat.shape == self.index.shape else tensor
 
 
 def buffer_order(data: Frame) -> BufferOrder | None:
@@ -120,12 +92,12 @@ def read_saved_model(state: Frame) -> SavedModel | None:
 def upgrade_frame(data: bytes, *, order: BufferOrder | None = None) -> bytes:
     """Return a frame that release 0.1.0 stored as the canonical frame of today's class; a current frame is unchanged.
 
-    Nested frames are converted too, except inside an encrypted envelope.
+    Nested frames are converted too.
 
     Args:
         data: one frame.
-        order: :func:`buffer_order` of a state or task of the same run. Frames without a model (contributions, client
-            states) need it if the model has buffers. Pass it only with frames of 0.1.0.
+        order: :func:`buffer_order` of a state of the same run. A frame without a model, such as a client's state, needs
+            it if the model has buffers. Pass it only with frames of 0.1.0.
 
     Raises:
         MessageError: ``data`` is not a valid frame.
@@ -170,7 +142,7 @@ def _find_buffer_order(params: Mapping[str, Any] | None) -> BufferOrder | None:
     is_buffer = np.repeat(tensor_is_buffer, tensor_sizes)
 
     # A stable sort moves the buffers to the end, and keeps the order within both groups.
-    return BufferOrder(index=np.argsort(is_buffer, kind="stable"), trained=int(np.count_nonzero(~is_buffer)))
+    return BufferOrder(index=np.argsort(is_buffer, kind="stable"))
 
 
 def _reorder(fields: Fields, order: BufferOrder) -> None:
@@ -189,7 +161,6 @@ def _reorder(fields: Fields, order: BufferOrder) -> None:
         params,
         fields.get("slots"),  # the algorithm's state, in the state of a server or a client
         fields.get("before"),  # a client's algorithm state before its last round
-        fields.get("shared"),  # the vectors that a task sends along with the model
     ]
     for holder in holders:
         if isinstance(holder, dict):
@@ -207,50 +178,20 @@ def _mark_best_lost(fields: Fields) -> None:
         best["model"] = Params.of({})  # an empty model stands for one that was lost
 
 
-def _convert_computed(fields: Fields, order: BufferOrder | None) -> Fields:
-    """Convert a stored result of local work. 0.1.0 had one flat form for both an update and evaluation metrics."""
-    if "scalars" not in fields:
-        return fields
-    if fields["delta"] is None:
-        return {"metrics": fields["scalars"]}
-    return {"update": fields}
-
-
 def _convert_peer_state(fields: Fields, order: BufferOrder | None) -> Fields:
     """Drop the models that neighbours sent ahead of their round. They would only serve to continue the run."""
     return {**fields, "ahead": []}
 
 
 def _convert_progress(fields: Fields, order: BufferOrder | None) -> Fields:
-    """Convert the progress frame inside an event or a report."""
+    """Convert the progress frame inside a report."""
     progress = fields["progress"]
     if progress:
         progress = upgrade_frame(progress)
     return {**fields, "progress": progress}
 
 
-def _convert_sending(fields: Fields, order: BufferOrder | None) -> Fields:
-    """Convert the frame that a packet carries, if it is inline and not encrypted."""
-    if fields["sealed"] or fields["inline"] is None:
-        return fields
-    inline = upgrade_frame(fields["inline"], order=order)
-    return {**fields, "kind": tag_in(inline), "size": len(inline), "inline": inline}
-
-
-def _convert_kept_list(fields: Fields, order: BufferOrder | None) -> Fields:
-    """Convert the inline frames in a node's list of stored results."""
-    for result in fields["results"]:
-        body = result["body"]
-        if body["inline"] is not None:
-            body["inline"] = upgrade_frame(body["inline"])
-            body["size"] = len(body["inline"])
-    return fields
-
-
 _CONVERSIONS: Final[Mapping[str, Callable[[Fields, BufferOrder | None], Fields]]] = {
-    "hansa.computed/1": _convert_computed,
-    "hansa.control.kept-list/1": _convert_kept_list,
     "hansa.control.report/1": _convert_progress,
-    "hansa.link.sending/1": _convert_sending,
     "hansa.peer-state/1": _convert_peer_state,
 }

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from hansa.artifacts import model_file
 from hansa.artifacts.prediction import described
@@ -20,14 +20,33 @@ from hansa.privacy.lineage import make_unknown, select_data_inputs
 from hansa.privacy.statement_record import Statement
 
 if TYPE_CHECKING:
-    from hansa.artifacts.saved_run import SavedRun
+    from hansa.artifacts.records import RoundRecord
     from hansa.data import FederatedData
+    from hansa.plan import Plan
 
 _TOLERANCE: Final = 1e-3
 """The tolerance for a metric that is computed again, perhaps on another processor."""
 
 
-def read_statement(run: SavedRun) -> Statement | None:
+class Run(Protocol):
+    """The members of :class:`~hansa.artifacts.saved_run.SavedRun` that this module reads. That class calls it."""
+
+    @property
+    def folder(self) -> Path: ...
+    @property
+    def status(self) -> Mapping[str, Any]: ...
+    @property
+    def records(self) -> Sequence[RoundRecord]: ...
+    @property
+    def virtual(self) -> bool: ...
+    @property
+    def params(self) -> Params: ...
+    def parse_plan(self) -> Plan: ...
+    def table(self, key: str) -> dict[str, Any]: ...
+    def number(self, key: str) -> float | None: ...
+
+
+def read_statement(run: Run) -> Statement | None:
     """Return a run's privacy statement in today's form; None if it has none, as in 0.1.0.
 
     Raises:
@@ -47,7 +66,7 @@ def read_statement(run: SavedRun) -> Statement | None:
     return statement.with_lineage((make_unknown(str(source)) for source in inputs.values()), statement.fingerprints)
 
 
-def restore_order(run: SavedRun, path: Path, params: Params, learner: Learner | None) -> Params:
+def restore_order(run: Run, path: Path, params: Params, learner: Learner | None) -> Params:
     """Return the parameters of a run's model file in the order that ``learner``, or else the plan's, expects.
 
     Only a file of 0.1.0 does not record that order.
@@ -58,11 +77,11 @@ def restore_order(run: SavedRun, path: Path, params: Params, learner: Learner | 
         return order_for(learner, params)
 
     with contextlib.suppress(ConfigError):  # a plan that names a lambda gives no learner
-        return order_for(run.learner, params)
+        return order_for(run.parse_plan().learner, params)
     return params
 
 
-def recover_features(run: SavedRun) -> dict[str, Any] | None:
+def recover_features(run: Run) -> dict[str, Any] | None:
     """Return what can be known of the ``features.json`` that 0.1.0 did not write; None for a run of a later release.
 
     That is all of it if the plan's ``[data]`` can be loaded, and otherwise the input width.
@@ -97,7 +116,7 @@ def recover_features(run: SavedRun) -> dict[str, Any] | None:
     return described(data)
 
 
-def _find_model_metrics(run: SavedRun, path: Path) -> Mapping[str, float]:
+def _find_model_metrics(run: Run, path: Path) -> Mapping[str, float]:
     """Return the metrics of the round that gave a model file. That of an unfinished model need not be the last."""
     records = run.records
     mark = read_mark(path)

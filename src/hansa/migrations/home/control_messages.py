@@ -25,12 +25,12 @@ from hansa.migrations.home.summaries import (
 )
 from hansa.migrations.statements import upgrade_statement
 
-FORMER_OFFERS: Final = (
+_FORMER_OFFERS: Final = (
     "hansa.control.offer/1",
     "hansa.control.offer-with-lineage/1",
     "hansa.control.offer-with-bundle/1",
 )
-FORMER_STARTS: Final = (
+_FORMER_STARTS: Final = (
     "hansa.control.start/1",
     "hansa.control.start-with-schema/1",
     "hansa.control.start-with-schema/2",
@@ -42,12 +42,12 @@ _FEATURES_WITH_SCHEMA: Final = frozenset(("BENDS", "PROPOSED_TREES"))
 
 def read_offer(frame: bytes) -> Offer:
     """Decode a stored offer, or raise ``MessageError`` if it is damaged."""
-    return _read(frame, Offer, FORMER_OFFERS, lambda _: None)
+    return _read(frame, Offer, _FORMER_OFFERS, lambda _: None)
 
 
 def read_start(frame: bytes) -> Start:
     """Decode a stored start, or raise ``MessageError`` if it is damaged."""
-    return _read(frame, Start, FORMER_STARTS, lambda fields: fields.pop("protocol", None))
+    return _read(frame, Start, _FORMER_STARTS, lambda fields: fields.pop("protocol", None))
 
 
 def read_description(frame: bytes) -> Described:

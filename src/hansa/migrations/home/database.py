@@ -31,6 +31,7 @@ from hansa.deployment.wire.worker_messages import Result
 from hansa.errors import MessageError, StoreError
 from hansa.migrations.frames import BufferOrder, buffer_order, upgrade_frame
 from hansa.migrations.home.description import upgrade_description
+from hansa.migrations.home.rows import withdraw_retired_messages
 from hansa.migrations.home.schema import RENAMED_TABLES
 
 _NOT_COPIED: Final = ("deliveries", "steps", "blobs", "blob_sources")
@@ -64,6 +65,7 @@ def convert_database(source: Path, target: Path, *, restoring: bool) -> None:
     with contextlib.closing(Database(target)) as database:
         with database.transaction():
             database.write("DELETE FROM outbox WHERE run != ''")  # the messages in transit
+            withdraw_retired_messages(database, Mailbox(database, spool))
             if restoring:
                 _drop_unfinished(database)
             _RowConverter(database, source.with_name("spool"), spool).convert()

@@ -15,6 +15,7 @@ import msgspec
 from hansa.core.message import Message, encode
 from hansa.deployment.store import Database, Mailbox
 from hansa.deployment.store.tables.privacy_spend import ExpenseTable
+from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Event
 from hansa.errors import HansaError
 from hansa.migrations.home import control_messages, reasons, unfinished_runs
@@ -47,14 +48,20 @@ def convert_rows(database: Database, mailbox: Mailbox, now: float) -> None:
         _add_used_versions(database)
         _mark_replace_one_expenses(database)
         _reword_standing_approvals(database)
-
-        # The attempts that were under way end with the upgrade, so no node needs their offers and starts.
-        former_tags = (*control_messages.FORMER_OFFERS, *control_messages.FORMER_STARTS)
-        for (peer,) in database.read("SELECT DISTINCT peer FROM outbox"):
-            mailbox.withdraw(peer, former_tags, lambda _: True)
-
+        withdraw_retired_messages(database, mailbox)
         unfinished_runs.end_outdated(database, mailbox, outdated_runs, now)
         database.write("DELETE FROM pending_conversions WHERE name = ?", _CONVERSION)
+
+
+def withdraw_retired_messages(database: Database, mailbox: Mailbox) -> None:
+    """Delete the queued control messages whose class is gone, such as offers and answers of a former version.
+
+    They belong to attempts that end with the upgrade, and their receiver would reject them.
+    """
+    known_tags = {kind.tag for kind in (*packets.TO_NODE, *packets.TO_HUB)}
+    for peer, tag in database.read("SELECT DISTINCT peer, tag FROM outbox WHERE run = ''"):
+        if tag not in known_tags:
+            mailbox.withdraw(peer, [tag], lambda _: True)
 
 
 def _convert_messages(database: Database) -> None:

@@ -1,1 +1,0 @@
-"""What remains of the support for earlier releases."""

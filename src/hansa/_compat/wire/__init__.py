@@ -1,1 +1,0 @@
-"""What machines of earlier releases send, expect and compute differently."""
