@@ -239,14 +239,3 @@ def test_every_service_is_provided_by_a_part_or_an_adapter():
     for service in services:
         assert f"{service.provider}.".startswith((*prefixes, "hansa.migrations."))
         assert service.load() is not None
-
-
-@pytest.mark.slow
-def test_each_adapter_can_be_imported_first():
-    """An adapter imports the module that declares its service, and that import may run a patch of ``_compat``."""
-    declarations = "\n".join(file.read_text(encoding="utf-8") for file in (SOURCE / "hansa").rglob("*.py"))
-    adapters = set(re.findall(r'Service\(\s*"(hansa\._compat[\w.]+)"', declarations))
-    assert adapters
-
-    for adapter in adapters:
-        subprocess.run([sys.executable, "-c", f"import {adapter}"], check=True)

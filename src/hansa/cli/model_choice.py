@@ -57,7 +57,7 @@ def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedD
     from hansa.deployment.worker.data.binding import PARTY, make_signature_entries
     from hansa.deployment.worker.data.loading import population
     from hansa.deployment.worker.setup import add_plan_entries
-    from hansa.migrations.node_data import read_as_in_run
+    from hansa.migrations.home.node_data import read_as_in_run
     from hansa.plan.preparation import has_site_keys
 
     datasets = load_node(home / "node.toml").data

@@ -51,7 +51,7 @@ def read_model(folder: Path) -> SavedModel | None:
     except OSError:
         return None
 
-    if content[: len(MAGIC)] == MAGIC:
+    if bytes(content[: len(MAGIC)]) == MAGIC:
         content = content[HEADER_SIZE:]
     if content[:_CHECKSUM_BYTES] != blake2b(content[_CHECKSUM_BYTES:], digest_size=_CHECKSUM_BYTES).digest():
         return None

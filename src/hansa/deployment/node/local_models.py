@@ -37,7 +37,7 @@ from hansa.deployment.worker.data import loading, signatures
 from hansa.deployment.worker.data.binding import PARTY
 from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import ConfigError
-from hansa.migrations.node_data import read_as_in_run
+from hansa.migrations.home.node_data import read_as_in_run
 from hansa.plan import Plan
 
 _BEST: Final = ".best"

@@ -13,7 +13,7 @@ from hansa.core.patterns.progress import attach_codes, decode_progress, has_code
 from hansa.deployment.wire.api import Event
 from hansa.deployment.wire.packets import MAX_PROGRESS
 from hansa.errors import MessageError
-from hansa.migrations import sentences
+from hansa.migrations.home import sentences
 
 
 def upgrade_reason(verdict: str, reason: str) -> bytes:
