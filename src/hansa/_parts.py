@@ -51,6 +51,7 @@ PARTS: Final = (
             "hansa.artifacts.adapter_folder",
             "hansa.artifacts.pretrained_folder",
             "hansa.artifacts.sklearn_estimator",
+            "hansa.migrations.lora",
             "hansa.cli.local.flower",
             "hansa.cli.local.import_project",
             "hansa.deployment.worker.launcher_packages",
