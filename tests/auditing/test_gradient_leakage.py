@@ -57,7 +57,7 @@ def test_imprint_defeats_secure_aggregation_without_noise() -> None:
         for stages, imprint in ((summed, False), (summed, True), (noised, True))
     )
     assert honest.recovered <= 3 and altered.recovered >= 12 and not protected.recovered
-    assert "altered models" in honest.unseen[0] and "altered models" not in str(altered)
+    assert "altered models" in honest.limitations[0] and "altered models" not in str(altered)
     with pytest.raises(ConfigError, match="imprint attack"):
         audit_leak(hs.Plan(protocol, LEARNER), parties(4, 9), altered=True)
 

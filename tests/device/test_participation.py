@@ -39,15 +39,14 @@ def pass_days(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("defaults", ["", "0.5"])
-def test_a_histogram_and_two_trainings_fit_the_default_policy_and_compose_as_the_accountant_says(defaults):
+def test_a_histogram_and_two_trainings_fit_the_default_policy_and_compose_as_the_accountant_says():
     learner = hs.learners.Softmax()
     plans = [
-        hs.Plan(HISTOGRAM, defaults=defaults),
-        hs.Plan(Fleet(population="phones", rounds=10, cohort=500, min_separation=5), learner, defaults=defaults),
-        hs.Plan(Fleet(population="phones", rounds=3, cohort=500), learner, defaults=defaults),
+        hs.Plan(HISTOGRAM),
+        hs.Plan(Fleet(population="phones", rounds=10, cohort=500, min_separation=5), learner),
+        hs.Plan(Fleet(population="phones", rounds=3, cohort=500), learner),
     ]
-    assert plans[0].privacy.epsilon == (1 if defaults else 8)
+    assert plans[0].privacy.epsilon == 1
     assert all("in any 90 days" in " ".join(statement(plan).threats) for plan in plans)
 
     ledger = Ledger({})
@@ -77,14 +76,14 @@ def test_runs_without_a_mu_are_counted_as_the_worst_mechanism_with_their_terms(d
 
 
 @pytest.mark.slow
-def test_the_edition_keeps_a_plans_own_choice_of_dp():
-    text = 'defaults = "0.5"\n[protocol]\nname = "fleet_statistics"\npopulation = "a"\ncohort = 9\nmeans = { x = [0, 1] }\n'
+def test_the_default_budget_yields_to_a_plans_own_choice_of_dp():
+    text = '[protocol]\nname = "fleet_statistics"\npopulation = "a"\ncohort = 9\nmeans = { x = [0, 1] }\n'
     assert parse(text, {})[0].privacy.epsilon == 1
     assert parse(text + "differential_privacy = false", {})[0].privacy is None
-    assert hs.Plan(HISTOGRAM, privacy=PrivacyBudget(3), defaults="0.5").privacy.epsilon == 3
+    assert hs.Plan(HISTOGRAM, privacy=PrivacyBudget(3)).privacy.epsilon == 3
 
     noised = hs.clip(1.0) | hs.aggregation.helper_sum() | hs.gaussian(2.0)
-    assert hs.Plan(HISTOGRAM, aggregation=noised, defaults="0.5").privacy is None
+    assert hs.Plan(HISTOGRAM, aggregation=noised).privacy is None
 
 
 @pytest.mark.parametrize(
@@ -188,4 +187,4 @@ def test_nothing_is_spent_on_a_round_that_has_ended_during_the_training(gateway,
 
     assert device.run_once().code == "round_closed"
     assert not device.privacy_spent().runs and not gateway.list_requests("tasks")
-    assert device.run_once().code == "accepted"  # a gateway of 0.4.0 lacks the route
+    assert device.run_once().code == "accepted"  # a missing route does not stop the report

@@ -133,7 +133,6 @@ def write_sites(folder, **options):
 def train(folder, learner=None, protocol=None, source=None, plan=None, **table_options):
     write_sites(folder, **table_options)
     tables = {
-        "defaults": "0.6",
         "target": "y",
         "protocol": {"name": "boosting", "rounds": 4, **(protocol or {})},
         "learner": learner or {"name": "boosted_trees", "min_samples_leaf": 5},

@@ -405,7 +405,6 @@ def test_chromium_scales_timestamps_in_float64(fed, open_tab, tmp_path):
     rows = "".join(f"{value},{int(index >= 20)}\n" for index, value in enumerate(seconds))
     (tmp_path / "times.csv").write_text(f"seconds,is_late\n{rows}")
     text = f"""
-        defaults = "0.5"
         protocol = {{ name = "fleet", population = "times", rounds = 1, cohort = 2, differential_privacy = false }}
         learner = {{ name = "softmax" }}
         data = {{ source = "csv:{tmp_path}/times.csv?target=is_late&standardize=global", partition = "iid", parties = 2 }}

@@ -84,14 +84,14 @@ def test_apps_get_only_releases_that_fit_them(tmp_path):
 
 def test_apps_get_a_file_a_better_model_and_any_round_but_nothing_worse(tmp_path):
     def train(fed, rounds=(1, 2), **tables):
-        plan_file = write_plan(tmp_path, defaults="0.6", **tables)
+        plan_file = write_plan(tmp_path, **tables)
         output, notes = fed.hansa(
             SUBMITTER, "submit", plan_file, "--set", f'deployment.roles.helper.nodes=["{HELPER}"]'
         )
         Phones(fed, plan_file).report(output.strip(), *rounds)
         return output.strip(), notes
 
-    plan_file = write_plan(tmp_path, defaults="0.6")
+    plan_file = write_plan(tmp_path)
     pretrained = simulate(plan_file, folder=tmp_path / "pretrained")
     model_file = tmp_path / "pretrained" / "model.safetensors"
 
@@ -109,7 +109,7 @@ def test_apps_get_a_file_a_better_model_and_any_round_but_nothing_worse(tmp_path
 
         with pytest.raises(CommandFailed, match="may not"):
             fed.hansa(SUBMITTER, "fleet", "release", model_file, "--plan", plan_file)
-        fed.hansa("hub", "fleet", "release", model_file, "--plan", write_plan(tmp_path, defaults="0.6"))
+        fed.hansa("hub", "fleet", "release", model_file, "--plan", write_plan(tmp_path))
         served = until(app.latest_model, "the app has the file")
         x = np.random.default_rng(1).normal(size=(200, len(FEATURES)))
         labels = [CLASSES[index] for index in served.predict(x).argmax(axis=1)]

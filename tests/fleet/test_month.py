@@ -1,6 +1,6 @@
 """A month in the life of a shipped app, on a real hub, gateway and helper, with faulty clients and a bad network.
 
-The plans have ``defaults = "0.5"``, the servers have the manual's settings, and the SDK has its default limits. The month
+The servers have the manual's settings, and the SDK has its default limits. The month
 has two trainings, a histogram, a rollback, and an app update whose other input shape needs a third training.
 """
 

@@ -79,5 +79,5 @@ def write_histogram(folder):
 
 def _write_plan(folder, name, **tables):
     path = folder / f"{name}.toml"
-    path.write_text(plans.to_toml({"defaults": "0.5", "name": name, **tables}))
+    path.write_text(plans.to_toml({"name": name, **tables}))
     return path

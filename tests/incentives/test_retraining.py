@@ -333,21 +333,13 @@ def test_policy_judges_the_coalitions(aggregation, policy, refused):
     assert [obstacle.setting for obstacle in list_obstacles(Policy(**allowed, **policy), plan, request)] == refused
 
 
-@pytest.mark.parametrize(
-    ("header", "table", "method"),
-    [
-        ("", "{}", "gtg_shapley"),
-        ('defaults = "0.5"', "{}", "retraining"),
-        ('defaults = "0.5"', '{ method = "gtg_shapley" }', "gtg_shapley"),
-    ],
-)
-def test_file_without_edition_keeps_its_method(header, table, method):
-    plan, _ = parse(f'{header}\nlearner = "softmax"\n[protocol]\nname = "fedavg"\nattribution = {table}', {})
+@pytest.mark.parametrize(("table", "method"), [("{}", "retraining"), ('{ method = "gtg_shapley" }', "gtg_shapley")])
+def test_a_file_retrains_unless_it_names_another_method(table, method):
+    plan, _ = parse(f'learner = "softmax"\n[protocol]\nname = "fedavg"\nattribution = {table}', {})
     resolved = plan.for_parties(4)
 
     assert resolved.protocol.attribution.method == method
     assert parse(resolved.to_toml(), {})[0].digest == resolved.digest
-    assert ("method" in resolved.to_toml()) == (method == "retraining")
 
 
 @pytest.mark.parametrize(

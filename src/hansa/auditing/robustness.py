@@ -116,7 +116,7 @@ def _list_attack_names() -> list[str]:
 def _build_attack(name: str) -> Attack:
     if name in _VARIANTS:
         return _VARIANTS[name]
-    attack: Attack = find("attacks", name)(knows="all")
+    attack: Attack = find("attacks", name)(knowledge="all")
     return attack
 
 

@@ -26,19 +26,13 @@ NOISED = hs.clip(1.0) | helper_sum() | hs.gaussian(5.0)
 
 
 @pytest.mark.parametrize(
-    ("defaults", "settings", "separation"),
-    [
-        ("0.6", {}, 3),
-        ("0.6", {"min_separation": 1}, 1),
-        ("0.6", {"min_separation": 2}, 2),
-        ("0.6", {"differential_privacy": False}, 1),
-        ("0.5", {}, 1),
-    ],
+    ("settings", "separation"),
+    [({}, 3), ({"min_separation": 1}, 1), ({"min_separation": 2}, 2), ({"differential_privacy": False}, 1)],
 )
-def test_a_device_reports_once_unless_the_plan_says_otherwise(defaults, settings, separation, tmp_path):
+def test_a_device_reports_once_unless_the_plan_says_otherwise(settings, separation, tmp_path):
     copied = pickle.loads(pickle.dumps(replace(make_fleet(rounds=9, **settings), rounds=3)))
-    built = hs.Plan(copied, LEARNER, defaults=defaults)
-    loaded = hs.Plan.load(write_plan(tmp_path, defaults=defaults, protocol=PROTOCOL | {"rounds": 3} | settings))
+    built = hs.Plan(copied, LEARNER)
+    loaded = hs.Plan.load(write_plan(tmp_path, protocol=PROTOCOL | {"rounds": 3} | settings))
 
     for plan in (built, loaded, parse(built.to_toml(), {})[0]):
         assert plan.protocol.terms().device_separation == separation
@@ -46,22 +40,20 @@ def test_a_device_reports_once_unless_the_plan_says_otherwise(defaults, settings
 
 
 def test_a_plan_with_too_few_devices_learns_a_separation_that_works():
-    plan = hs.Plan(make_fleet(cohort=5), LEARNER, NOISED, defaults="0.6")
+    plan = hs.Plan(make_fleet(cohort=5), LEARNER, NOISED)
     assert "at least 12 different devices, and about 15" in list_submission_notes(plan)[0]
     assert "can stall" in plan.protocol.forecast(13)
     assert not plan.protocol.forecast(14)
     with pytest.raises(ConfigError, match="min_separation = 2"):
         simulate(plan, make_devices(11))
 
-    run = simulate(hs.Plan(make_fleet(cohort=5, min_separation=2), LEARNER, NOISED, defaults="0.6"), make_devices(11))
+    run = simulate(hs.Plan(make_fleet(cohort=5, min_separation=2), LEARNER, NOISED), make_devices(11))
     assert run.curve("contributors") == [(1, 5), (2, 5), (3, 5)]
 
 
-@pytest.mark.parametrize(
-    ("defaults", "devices", "is_noted"), [("0.5", 12, True), ("0.5", 7, False), ("0.6", 12, False)]
-)
-def test_a_simulation_notes_a_separation_that_wastes_the_budget(defaults, devices, is_noted):
-    run = simulate(hs.Plan(make_fleet(), LEARNER, NOISED, defaults=defaults), make_devices(devices))
+@pytest.mark.parametrize(("separation", "devices", "is_noted"), [(1, 12, True), (1, 7, False), (3, 12, False)])
+def test_a_simulation_notes_a_separation_that_wastes_the_budget(separation, devices, is_noted):
+    run = simulate(hs.Plan(make_fleet(min_separation=separation), LEARNER, NOISED), make_devices(devices))
     assert ("min_separation" in run.history[0].note) == is_noted
 
 
@@ -115,7 +107,7 @@ def test_raw_readings_get_the_same_remedies_twice_and_both_work(tmp_path):
     rows = [f"p{index % 80},{value:.1f},{'high' if value > 2000 else 'low'}" for index, value in enumerate(readings)]
     (tmp_path / "raw.csv").write_text("\n".join(["phone,pressure,mode", *rows]))
     data = {"source": "csv:raw.csv?target=mode&party=phone"}
-    tables = {"defaults": "0.6", "protocol": PROTOCOL | {"cohort": 40}}
+    tables = {"protocol": PROTOCOL | {"cohort": 40}}
 
     with pytest.warns(UserWarning, match=FLEET_SCALING_REMEDY):
         raw = simulate(write_plan(tmp_path, **tables, data=data), None)

@@ -1,4 +1,4 @@
-"""A fleet learns at the defaults of the edition 0.8, and a simulation names the setting that holds it back."""
+"""A fleet learns at the defaults, and a simulation names the setting that holds it back."""
 
 import math
 
@@ -26,14 +26,14 @@ def draw_rows(task, count, rng, scale=1.0):
     return np.eye(30, dtype="float32")[levels], labels
 
 
-def simulate(task, rounds=4, defaults="0.8", scale=1.0, learner=None, **settings):
+def simulate(task, rounds=4, scale=1.0, learner=None, **settings):
     rng = np.random.default_rng(0)
     devices = {
         f"device-{number}": (*draw_rows(task, 20, rng, scale), *draw_rows(task, 5, rng, scale))
         for number in range(150 * rounds)
     }
     learner = learner or (hs.learners.Linear() if task == "regression" else hs.learners.Softmax())
-    plan = hs.Plan(Fleet(population="app", rounds=rounds, cohort=150, **settings), learner, defaults=defaults)
+    plan = hs.Plan(Fleet(population="app", rounds=rounds, cohort=150, **settings), learner)
 
     run = hs.simulate(plan, hs.data.from_parties(devices), progress=False, workers=1).raise_if_failed()
     return run, [np.concatenate(parts) for parts in zip(*devices.values(), strict=True)]
@@ -46,10 +46,10 @@ def test_a_classifier_comes_near_the_pooled_model(rounds):
     assert run.metrics["test_accuracy"] > LogisticRegression().fit(x, y).score(test_x, test_y) - 0.05
     assert "no better than a constant" not in run.summary()
 
-    earlier, _ = simulate("classification", rounds, defaults="0.7")
-    assert earlier.metrics["test_loss"] > run.metrics["test_loss"] + 0.2
-    assert 'adaptive server_optimizer, as defaults = "0.8"' in earlier.summary()
-    ratio = run.metrics["device_loss_standard_error"] / earlier.metrics["device_loss_standard_error"]
+    plain, _ = simulate("classification", rounds, server_optimizer=ServerSGD(), max_loss=10.0)
+    assert plain.metrics["test_loss"] > run.metrics["test_loss"] + 0.2
+    assert "use an adaptive server_optimizer" in plain.summary()
+    ratio = run.metrics["device_loss_standard_error"] / plain.metrics["device_loss_standard_error"]
     assert ratio == pytest.approx(2 * math.log(4) / 10, rel=0.2)
 
 
@@ -93,7 +93,6 @@ def test_the_summary_names_the_setting_at_fault(settings, advice):
 
 def make_plan(learner='name = "softmax"', protocol="", tables=""):
     text = f"""
-        defaults = "0.8"
         protocol = {{ name = "fleet", population = "app", rounds = 8, cohort = 200{protocol} }}
         learner = {{ {learner} }}
         {tables}

@@ -23,7 +23,10 @@ from hansa.horizontal import Fleet
 from hansa.testing import FakeParty
 
 ROSTER = {"server": ["server"], "helper": ["helper"], "gateway": ["east", "west"]}
-FLEET = Fleet(population="phones", rounds=2, cohort=4, quorum=0.75, train=False, differential_privacy=False)
+# These gateways send no proofs; test_verification.py has the reports that carry them.
+FLEET = Fleet(
+    population="phones", rounds=2, cohort=4, quorum=0.75, train=False, differential_privacy=False, verify_norms=False
+)
 TERMS = FleetTerms.of(FLEET, hs.clip(1.0) | helper_sum())
 
 
@@ -98,7 +101,7 @@ class SlowHelper(FakeParty):
     ("script", "n_accepted"),
     [
         ("east 0 1 2 3", 3),
-        ("0 1 2 3", 1),  # a gateway of 0.4.0 does not hold the round open
+        ("0 1 2 3", 1),  # no gateway has said that it holds the round open
         ("east 0 east 1 2", 1),  # it has lost the round
         ("west 0 west 1 2", 1),
     ],

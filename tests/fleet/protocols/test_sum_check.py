@@ -19,6 +19,8 @@ from tests.fleet.protocols.simulated_fleet import LEARNER, make_devices, make_fl
 
 
 def swap_bytes(rounds):
+    """Garble one device's reports. They reach the sum only without ``verify_norms``."""
+
     def swap(sender, to, message):
         if isinstance(message, messages.DeviceReport) and sender == "phone-0" and message.round in rounds:
             return replace(message, masked=Tensor(message.masked.array.byteswap()))
@@ -29,7 +31,7 @@ def swap_bytes(rounds):
 
 @pytest.mark.slow
 def test_a_round_with_a_garbled_report_is_discarded_with_an_alert():
-    plan = hs.Plan(tampered(make_fleet(rounds=3), swap_bytes({2})), LEARNER)
+    plan = hs.Plan(tampered(make_fleet(rounds=3, verify_norms=False), swap_bytes({2})), LEARNER)
     run = simulate(plan, make_devices(4, features=50))
     _, first, second, third = run.history
 
@@ -39,7 +41,7 @@ def test_a_round_with_a_garbled_report_is_discarded_with_an_alert():
 
 
 def test_a_run_without_a_usable_sum_fails():
-    protocol = tampered(make_fleet(rounds=1, differential_privacy=False), swap_bytes({1}))
+    protocol = tampered(make_fleet(rounds=1, differential_privacy=False, verify_norms=False), swap_bytes({1}))
     error = hs.simulate(hs.Plan(protocol, LEARNER), make_devices(4, features=50)).error
     assert isinstance(error, RunError) and "norm" in str(error)
 

@@ -43,7 +43,8 @@ def test_without_noise_it_equals_fedopt_on_the_same_cohorts(server_optimizer, al
 def test_evaluation_gives_the_mean_of_the_devices_metrics_and_keeps_the_model():
     data = make_devices(8)
     trained = simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=8), LEARNER), data)
-    fleet = make_fleet(rounds=1, cohort=8, train=False, differential_privacy=False)
+    # The oracle neither clamps a loss nor rounds it for a proof.
+    fleet = make_fleet(rounds=1, cohort=8, train=False, differential_privacy=False, max_loss=10.0, verify_norms=False)
 
     run = simulate(hs.Plan(fleet, LEARNER, inputs={"model": "run:first"}), data, inputs={"model": trained})
 
@@ -200,7 +201,7 @@ def lose_reports(rounds, devices):
 
 def test_a_round_below_the_minimum_batch_is_skipped_or_stops_the_run():
     data = make_devices(4)
-    fleet = make_fleet(rounds=2, quorum=0.75, differential_privacy=False)
+    fleet = make_fleet(rounds=2, quorum=0.75, differential_privacy=False, server_optimizer=SAME_STEP)
     first_round = simulate(hs.Plan(replace(fleet, rounds=1), LEARNER), data)
 
     one_lost = simulate(hs.Plan(tampered(fleet, lose_reports({2}, {"phone-0"})), LEARNER), data)
@@ -237,8 +238,8 @@ def test_an_undecryptable_report_is_left_out_and_counted():
 
 def test_a_new_attempt_skips_the_round_that_may_have_been_opened():
     data = make_devices(4)
-    states = simulate(hs.Plan(make_fleet(rounds=1, differential_privacy=False), LEARNER), data).states
-    longer = make_fleet(rounds=4, differential_privacy=False)
+    longer = make_fleet(rounds=4, differential_privacy=False, server_optimizer=SAME_STEP)
+    states = simulate(hs.Plan(replace(longer, rounds=1), LEARNER), data).states
 
     resumed = simulate(hs.Plan(attempted_anew(longer, states), LEARNER), data)
     assert [record.round for record in resumed.history] == [2, 3, 4]

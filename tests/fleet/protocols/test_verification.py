@@ -121,11 +121,8 @@ def test_it_recovers_from_crashes():
 @pytest.mark.parametrize(
     "protocol", ['name = "fleet"\nrounds = 1', 'name = "fleet_statistics"\nmeans = { age = [0, 9] }']
 )
-@pytest.mark.parametrize(
-    ("edition", "setting", "expected"),
-    [('defaults = "0.5"', "", True), ('defaults = "0.5"', "verify_norms = false", False), ("", "", False)],
-)
-def test_new_plans_verify_norms_unless_they_say_otherwise(protocol, edition, setting, expected):
+@pytest.mark.parametrize(("setting", "expected"), [("", True), ("verify_norms = false", False)])
+def test_plans_verify_norms_unless_they_say_otherwise(protocol, setting, expected):
     learner = "" if "statistics" in protocol else '[learner]\nname = "softmax"'
-    plan, _ = parse(f'{edition}\n[protocol]\n{protocol}\npopulation = "phones"\ncohort = 4\n{setting}\n{learner}', {})
+    plan, _ = parse(f'[protocol]\n{protocol}\npopulation = "phones"\ncohort = 4\n{setting}\n{learner}', {})
     assert plan.protocol.verify_norms is expected
