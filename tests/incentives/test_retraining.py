@@ -346,8 +346,8 @@ def test_a_file_retrains_unless_it_names_another_method(table, method):
     ("protocol", "parties"),
     [(hs.FedAvg(), 11), (hs.FedPer(), 4), (hs.FedAvg(evaluation=hs.Evaluation(held_out_clients=1)), 4)],
 )
-def test_default_is_a_diagnostic_where_it_cannot_retrain(protocol, parties):
-    plan = hs.Plan(replace(protocol, attribution=Attribution()), hs.learners.MLP()).for_parties(parties)
+def test_auto_is_a_diagnostic_where_it_cannot_retrain(protocol, parties):
+    plan = hs.Plan(replace(protocol, attribution=Attribution("auto")), hs.learners.MLP()).for_parties(parties)
     assert plan.protocol.attribution == Attribution("gtg_shapley")
 
 
@@ -357,25 +357,27 @@ def make_parties(test):
 
 
 def make_open_plan(**settings):
-    """Return a plan that names no method, as a program for release 0.4.0 may."""
-    return hs.Plan(hs.FedAvg(rounds=2, cohort=3, attribution=Attribution()), hs.learners.Softmax(classes=2), **settings)
+    """Return a plan that leaves the choice of the method to the run."""
+    return hs.Plan(
+        hs.FedAvg(rounds=2, cohort=3, attribution=Attribution("auto")), hs.learners.Softmax(classes=2), **settings
+    )
 
 
 @pytest.mark.parametrize(("test", "method"), [(0.0, "gtg_shapley"), (0.3, "retraining")])
-def test_default_retrains_only_with_test_rows(test, method):
+def test_auto_retrains_only_with_test_rows(test, method):
     data = make_parties(test)
     run = hs.simulate(make_open_plan(), data).raise_if_failed()
     assert run.plan.protocol.attribution.method == method and len(get_values(run)) == 3
 
 
-def test_default_retrains_under_a_budget():
+def test_auto_retrains_under_a_budget():
     plan = make_open_plan(privacy=hs.privacy.PrivacyBudget(4.0, unit="example"))
     assert avoid_retraining(plan).for_parties(3).protocol.attribution.retrains
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gtg_shapley", "retraining"])
-def test_default_resumes_with_the_stored_method(method, tmp_path):
+def test_auto_resumes_with_the_stored_method(method, tmp_path):
     data = make_parties(0.3)
     plan = make_open_plan()
     begun = replace(plan, protocol=replace(plan.protocol, attribution=Attribution(method)))
@@ -384,7 +386,7 @@ def test_default_resumes_with_the_stored_method(method, tmp_path):
     assert get_values(hs.simulate(plan, data, folder=tmp_path, resume=True)) == get_values(first)
 
 
-def test_default_is_submitted_as_a_diagnostic():
+def test_auto_is_submitted_as_a_diagnostic():
     notes = []
     source = fix_roster(None, _read_plan(make_open_plan(), {}, None), notes.append)
     assert parse(source.text, {})[0].protocol.attribution == Attribution("gtg_shapley")

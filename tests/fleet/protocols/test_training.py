@@ -199,9 +199,14 @@ def lose_reports(rounds, devices):
     return rewrite
 
 
+def fill_defaults(fleet):
+    """Return a fleet with a plan's defaults, which it would not get once a test has wrapped it."""
+    return hs.Plan(fleet, LEARNER).protocol
+
+
 def test_a_round_below_the_minimum_batch_is_skipped_or_stops_the_run():
     data = make_devices(4)
-    fleet = make_fleet(rounds=2, quorum=0.75, differential_privacy=False, server_optimizer=SAME_STEP)
+    fleet = fill_defaults(make_fleet(rounds=2, quorum=0.75, differential_privacy=False))
     first_round = simulate(hs.Plan(replace(fleet, rounds=1), LEARNER), data)
 
     one_lost = simulate(hs.Plan(tampered(fleet, lose_reports({2}, {"phone-0"})), LEARNER), data)
@@ -238,7 +243,7 @@ def test_an_undecryptable_report_is_left_out_and_counted():
 
 def test_a_new_attempt_skips_the_round_that_may_have_been_opened():
     data = make_devices(4)
-    longer = make_fleet(rounds=4, differential_privacy=False, server_optimizer=SAME_STEP)
+    longer = fill_defaults(make_fleet(rounds=4, differential_privacy=False))
     states = simulate(hs.Plan(replace(longer, rounds=1), LEARNER), data).states
 
     resumed = simulate(hs.Plan(attempted_anew(longer, states), LEARNER), data)
