@@ -163,7 +163,7 @@ def test_unrounded_scores_give_away_the_bands(family):
 
 @pytest.mark.parametrize("features", [6, 25])
 def test_whole_points_give_away_far_less(features):
-    protocol = MPCRegression(bands=8, scorecard=PointSettings(whole_points=True))
+    protocol = MPCRegression(bands=8, scorecard=PointSettings())
 
     (accuracy, baseline), leak = decode(protocol, tables(5000, features))
 
@@ -172,7 +172,7 @@ def test_whole_points_give_away_far_less(features):
 
 
 def test_whole_points_of_a_single_column_give_away_its_band():
-    protocol = MPCRegression(bands=4, scorecard=PointSettings(whole_points=True))
+    protocol = MPCRegression(bands=4, scorecard=PointSettings())
 
     (accuracy, _), _ = decode(protocol, tables(1500, features=1))
 

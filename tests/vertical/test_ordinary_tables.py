@@ -51,7 +51,6 @@ def train_jointly(folder, table, target, protocol, settings):
     table[features[1::2]].to_csv(folder / "partner.csv", index_label="customer")
 
     (folder / "plan.toml").write_text(f"""
-defaults = "0.6"
 
 [protocol]
 name = "{protocol}"

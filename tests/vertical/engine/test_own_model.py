@@ -29,7 +29,7 @@ STUMPS = hs.learners.GradientBoosting(rounds=3, max_depth=1, max_bins=8)
 
 
 def make_plan(model, seed=0, **settings):
-    plan, _ = hs.plan.parse(f'defaults = "0.6"\nseed = {seed}\n[protocol]\nname = "{model}"', {})
+    plan, _ = hs.plan.parse(f'seed = {seed}\n[protocol]\nname = "{model}"', {})
     if model == "secureboost":
         settings |= {"scheme": "oblivious_transfer", "security_level": "toy"}
     return replace(plan, protocol=replace(plan.protocol, **settings))

@@ -343,7 +343,7 @@ def test_secureboost_keeps_empty_cells_by_default(tmp_path):
 
     def simulate(settings, option, **inputs):
         (tmp_path / "plan.toml").write_text(
-            f'defaults = "0.5"\n{settings}\n[data.roles]\n'
+            f"{settings}\n[data.roles]\n"
             f'guest = "csv:guest.csv?ids=customer&target=status{option}"\nhost = "csv:host.csv?ids=customer{option}"\n'
         )
         plan = hs.Plan.load(tmp_path / "plan.toml")

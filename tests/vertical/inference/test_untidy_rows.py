@@ -68,8 +68,7 @@ def write_tables(has_training_gaps):
 def simulate(name, protocol, guest, inputs="", hosts=HOSTS, **arguments):
     plan = Path(f"{name}.toml")
     plan.write_text(
-        f'defaults = "0.6"\nprotocol = {{ {protocol} }}\ninputs = {{ {inputs} }}\n'
-        f'[data.roles]\nguest = "{guest}"\nhost = {{ {hosts} }}\n'
+        f'protocol = {{ {protocol} }}\ninputs = {{ {inputs} }}\n[data.roles]\nguest = "{guest}"\nhost = {{ {hosts} }}\n'
     )
     return hs.simulate(plan, folder=Path("runs", name), progress=False, **arguments).raise_if_failed()
 

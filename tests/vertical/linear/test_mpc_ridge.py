@@ -1,4 +1,4 @@
-"""At the defaults of edition 0.6, MPC regression gives scikit-learn's penalized fit, also on awkward tables."""
+"""At its defaults, MPC regression gives scikit-learn's penalized fit, also on awkward tables."""
 
 import numpy as np
 import pandas as pd
@@ -39,7 +39,7 @@ def draw_table(kind, family, rows=ROWS):
 
 
 def simulate_defaults(data, **settings):
-    return hs.simulate(hs.Plan(mpc(**settings), defaults="0.6"), data).raise_if_failed()
+    return hs.simulate(hs.Plan(mpc(**settings)), data).raise_if_failed()
 
 
 def check_fit(run, x, expected):
@@ -118,19 +118,13 @@ def test_a_number_is_not_taken_for_classes():
 
 
 @pytest.mark.parametrize(
-    ("edition", "settings", "ridge", "infers"),
-    [
-        ("0.5", {}, 0, False),
-        ("0.6", {}, 1, True),
-        ("0.6", {"family": "linear"}, 1, False),
-        ("0.6", {"l1": 0.1}, 0, True),
-        ("0.6", {"l2": 0.1, "classes": 3}, 0, False),
-    ],
+    ("settings", "ridge", "infers"),
+    [({}, 1, True), ({"family": "linear"}, 1, False), ({"l1": 0.1}, 0, True), ({"l2": 0.1, "classes": 3}, 0, False)],
 )
-def test_the_edition_fills_only_what_the_plan_leaves_open(edition, settings, ridge, infers):
-    protocol = hs.Plan(MPCRegression(**settings), defaults=edition).protocol
+def test_the_defaults_fill_only_what_the_plan_leaves_open(settings, ridge, infers):
+    protocol = hs.Plan(MPCRegression(**settings)).protocol
 
-    assert (protocol.ridge, protocol.infer_classes) == (ridge, infers)
+    assert (protocol.ridge, protocol.infers_classes) == (ridge, infers)
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ KINDS = ("plain", "separated", "rare_outcome", "collinear", "gaps", "only_labels
 
 
 def make_plan(**settings):
-    return hs.Plan(MPCRegression(**{"bands": 8, "encryption": "112-bit", **settings}), defaults="0.8")
+    return hs.Plan(MPCRegression(**{"bands": 8, "encryption": "112-bit", **settings}))
 
 
 def draw_tables(kind, rows=900):
@@ -118,12 +118,7 @@ def test_other_settings_keep_their_triples_or_are_rejected(settings):
         hs.simulate(make_plan(oblivious_transfer=True, **settings), to_parties(*draw_tables("plain")))
 
 
-def test_the_setting_can_be_stated_while_the_edition_gives_the_ridge():
+def test_the_setting_can_be_stated_while_the_plan_gives_the_ridge():
     plan = make_plan(oblivious_transfer=True, epochs=2)
     run = hs.simulate(plan, to_parties(*draw_tables("plain", rows=200))).raise_if_failed()
     assert run.results["guest"].epoch == 2
-
-
-def test_an_earlier_edition_keeps_its_triples():
-    protocol = MPCRegression(bands=8, encryption="112-bit")
-    assert not hs.Plan(protocol, defaults="0.7").protocol.oblivious_transfer

@@ -61,7 +61,7 @@ def test_channel_capacity_is_half_of_the_entropy(frequencies):
 
 def test_large_tables_and_constant_targets_get_no_noise():
     assert calibrate_noise(np.arange(100_000) % 2, 100_000, 10) == calibrate_noise(np.ones(9), 9, 3) == 0
-    assert calibrate_noise(np.arange(9) % 2, 9, 0) == 0  # a checkpoint of 0.2.0
+    assert calibrate_noise(np.arange(9) % 2, 9, 0) == 0  # hosts without features
 
 
 @pytest.mark.slow

@@ -33,16 +33,18 @@ def test_placeholders_never_match(rule, placeholder):
 
 
 @pytest.mark.parametrize("method", ["ecdh", "kkrt"])
-def test_the_edition_leaves_unusable_ids_out_and_earlier_defaults_refuse(method):
+def test_unusable_ids_are_left_out_unless_the_plan_rejects_missing_values(method):
     ids = ["", "030 1", "ask again", "030 2"]
     protocol = PSI(key=("digits",), method=method)
-    assert match(ids, ids, hs.Plan(protocol, defaults="0.5"))[0] == [1, 3]
+    strict = hs.Plan(protocol, preparation={"missing": "error"})
+
+    assert match(ids, ids, hs.Plan(protocol))[0] == [1, 3]
     with pytest.raises(DataError, match=r"is empty.*missing=drop"):
-        match(ids, ids, hs.Plan(protocol))
+        match(ids, ids, strict)
     with pytest.raises(DataError, match="cannot be normalized by the rule 'digits'"):
-        match(ids[1:], ids[1:], hs.Plan(protocol))
+        match(ids[1:], ids[1:], strict)
     with pytest.raises(DataError, match="no id is usable"):
-        match(["a", "b"], ids, hs.Plan(protocol, defaults="0.5"))
+        match(["a", "b"], ids, hs.Plan(protocol))
 
 
 def test_placeholders_match_nothing_in_arrays_composite_keys_and_published_lists():

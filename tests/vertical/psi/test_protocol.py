@@ -222,7 +222,6 @@ def test_earlier_alignment_is_reused() -> None:
 def test_x25519_is_used_only_if_all_parties_negotiate(
     short: int | None, faults: FaultPlan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A party with a short list behaves like one of 0.2.0."""
     monkeypatch.setattr(ecdh_ring, "X25519_THRESHOLD", 5)
     monkeypatch.setattr(ecdh, "BATCH", 3)
     sets = [[f"p{n}" for n in range(party, party + (5 if party == short else 8))] for party in range(4)]

@@ -239,11 +239,11 @@ def test_rows_that_the_selection_saw_are_never_tested() -> None:
 
 
 @pytest.mark.slow
-def test_selection_of_an_earlier_release_is_warned_of() -> None:
+def test_stored_selection_without_its_rows_is_warned_of() -> None:
     selection = run(FeatureSelection(bins=5, **TOY), load())
-    former = {party: msgspec.structs.replace(result, seen=None) for party, result in selection.results.items()}
-    with pytest.warns(UserWarning, match="fitted it on the test rows too"):
-        run(SPLIT_LEARNING, load(), columns=SavedStates(former)).raise_if_failed()
+    stored = {party: msgspec.structs.replace(result, seen=None) for party, result in selection.results.items()}
+    with pytest.warns(UserWarning, match="fitted on the test rows too"):
+        run(SPLIT_LEARNING, load(), columns=SavedStates(stored)).raise_if_failed()
 
 
 @pytest.mark.slow

@@ -67,10 +67,10 @@ def load(rows, guest=COLUMNS["guest"], hosts=("bureau", "shop"), *, is_weighted=
     return {"guest": hs.data.Columns({"guest": own}), "host": hs.data.Columns(tables)}
 
 
-def train(guest=COLUMNS["guest"], hosts=("bureau", "shop"), is_weighted=False, edition="0.8", **settings):
+def train(guest=COLUMNS["guest"], hosts=("bureau", "shop"), is_weighted=False, **settings):
     protocol = MPCRegression(**{"bands": 6, "scorecard": PointSettings(), **settings})
     data = load(TABLE[:N_KNOWN], guest, hosts, is_weighted=is_weighted)
-    return hs.simulate(hs.Plan(protocol, defaults=edition), data, record=("guest",))
+    return hs.simulate(hs.Plan(protocol), data, record=("guest",))
 
 
 @cache
@@ -234,9 +234,8 @@ def test_points_turn_only_where_the_risk_does():
     for party, name, turns in [("guest", "debt", 0), ("guest", "age", 1), ("bureau", "inquiries", 0)]:
         assert count_turns(get_bands(run, party, name).points.drop("missing")) == turns
 
-    earlier = train(edition="0.7").raise_if_failed()
-    assert earlier.results["bureau"].table()["points"].dtype == np.float64
-    assert run.metrics["test_roc_auc"] > earlier.metrics["test_roc_auc"] - 0.01
+    regression = train(scorecard=None).raise_if_failed()  # it neither shapes nor rounds
+    assert run.metrics["test_roc_auc"] > regression.metrics["test_roc_auc"] - 0.01
 
 
 @pytest.mark.slow
@@ -274,7 +273,7 @@ def test_the_guests_own_model_follows_the_binning():
     def measure_alone(**binning):
         protocol = MPCRegression(bands=6, scorecard=PointSettings(), binning=binning)
         data = load(TABLE[:N_KNOWN], guest=["age"], hosts=["shop"])
-        run = hs.simulate(hs.Plan(protocol, defaults="0.8"), data).raise_if_failed()
+        run = hs.simulate(hs.Plan(protocol), data).raise_if_failed()
         own_model = run.plan.protocol.facts().vertical.own_model
         shard = data["guest"].shard(0)
         return own_model.compare_finished(shard, run.results["guest"], "guest", 0).alone["roc_auc"]
@@ -308,4 +307,4 @@ def test_binning_that_cannot_take_effect_is_refused():
 @pytest.mark.slow
 def test_a_restart_keeps_the_card_and_its_notes():
     protocol = MPCRegression(bands=3, epochs=3, scorecard=PointSettings(), binning={"arrears": Binning(special=[-8])})
-    laws.survives_state_loss(hs.Plan(protocol, defaults="0.8"), load(TABLE[N_TRAINING - 200 : N_TRAINING + 50]))
+    laws.survives_state_loss(hs.Plan(protocol), load(TABLE[N_TRAINING - 200 : N_TRAINING + 50]))

@@ -17,7 +17,6 @@ RNG = np.random.default_rng(0)
 X = RNG.normal(size=(300, 2)).round(2)
 SCORE = X.sum(axis=1) + 0.7 * RNG.normal(size=300)
 PLAN = """
-defaults = "0.6"
 protocol = {{ name = "secureboost", security_level = "toy", trees = {{ learning_rate = 0.5 }} }}
 
 [data.roles]

@@ -132,14 +132,14 @@ def test_part_compresses_only_outliers_and_only_if_it_was_trained_so():
         np.testing.assert_allclose(part.standardized(x)[:, 0], expected, atol=1e-3)
 
 
-def test_edition_keeps_the_plans_optimizer():
-    assert hs.Plan(SplitLearning(optimizer=Adam(0.2)), defaults="0.6").protocol.optimizer == Adam(0.2)
+def test_defaults_keep_the_plans_optimizer():
+    assert hs.Plan(SplitLearning(optimizer=Adam(0.2))).protocol.optimizer == Adam(0.2)
 
 
-def test_edition_adds_no_epochs_that_would_weaken_the_embeddings_noise():
+def test_defaults_add_no_epochs_that_would_weaken_the_embeddings_noise():
     noisy = SplitLearning(embedding_clip_norm=1.0, noise_multiplier=0.5)
-    assert hs.Plan(noisy, defaults="0.6").protocol.epochs == noisy.epochs
-    assert hs.Plan(SplitLearning(), defaults="0.6").protocol.epochs > noisy.epochs
+    assert hs.Plan(noisy).protocol.epochs == noisy.epochs
+    assert hs.Plan(SplitLearning()).protocol.epochs > noisy.epochs
 
 
 def train_on_files(folder, make_target, rows=600, options="", settings=""):
@@ -151,7 +151,6 @@ def train_on_files(folder, make_target, rows=600, options="", settings=""):
     x.iloc[:, 6:].to_csv(folder / "shop.csv", index_label="id")
 
     (folder / "plan.toml").write_text(f"""
-defaults = "0.6"
 [protocol]
 name = "split_learning"
 {settings}

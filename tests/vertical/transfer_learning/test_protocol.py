@@ -168,7 +168,7 @@ def test_settings_of_the_former_network_say_that_they_have_no_effect(setting):
 
 
 def make_network(part, **fields):
-    """Return a part as release 0.4.0 stored it."""
+    """Return a stored part that is a network with a hidden layer."""
     weights = Tensor(np.ones((len(part.center.array) + 1, 4)))
     network = TransferPart(7, weights, [], part.center, part.scale, part.alignment, attempt=bytes(32), step=7, **fields)
     return decode(encode(network), TransferPart)
