@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import hansa as hs
-from hansa.errors import ResumeError
+from hansa.errors import ConfigError, ResumeError
 from tests.releases.harness import (
     Breaks,
     Table,
@@ -145,5 +145,20 @@ def _check_warm_start(plan: Path, folder: Path, refusal: str, expected: Table) -
     )  # its checkpoint has a model only once the driver has returned
     if expected["model"] and not has_driver:
         require_same(True, hs.read_run(folder).params.size > 0, "whether it has a model")
-    if "inputs.model=" in refusal:
+    if "inputs.model=" not in refusal:
+        return
+
+    try:
         hs.simulate(plan, inputs={"model": folder / "model.safetensors"}).raise_if_failed()
+    except ConfigError as error:
+        # With today's defaults, the plan file may not suit its data at all. The model must not be the obstacle.
+        require_same(_explain_rejection(plan), str(error), "why the plan is rejected")
+
+
+def _explain_rejection(plan: Path) -> str:
+    """Return why a plan cannot be simulated from scratch; empty if it can."""
+    try:
+        hs.simulate(plan)
+    except ConfigError as error:
+        return str(error)
+    return ""

@@ -40,7 +40,7 @@ def write_listing(folder: Path, listing: Path) -> None:
 def find_damage(folder: Path, listing: Path) -> str:
     """Return what is wrong with the first listed file that is missing or has changed; empty if none is.
 
-    A folder without a listing, as releases before 0.4.0 wrote them, passes.
+    A folder without a listing passes.
     """
     if not listing.exists():
         return ""

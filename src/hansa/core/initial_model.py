@@ -261,7 +261,7 @@ def load_trained_tensors(learner: Learner, fresh: Params, given: Params) -> Para
     if has_other_count or layout.shapes[:n_tensors] != fresh.layout.shapes:
         raise _make_mismatch_error(f"it trains {given!r}, and the plan {fresh!r}")
 
-    # Release 0.2.0 stored the base after the trained tensors, so only the leading tensors are kept.
+    # A file may hold the base after the trained tensors, so only the leading tensors are kept.
     trained = replace(layout.without(layout.names[n_tensors:]), frozen=mark_base_omitted(layout.frozen))
     model = require_finite(Params(given.flat[: trained.size].copy(), trained))
     if isinstance(learner, SupportsNativeModel):

@@ -1,7 +1,7 @@
 """The notes of a round: what a protocol tells the run's owner besides its metrics.
 
 Their words may change in any release, so a reader decides by a note's :class:`Topic` or by its code. Reports and records
-also hold the notes as one text, for display and for the programs and machines that know only that.
+also hold the notes as one text, for display and for the programs that know only that.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from hansa.core.services import Service
 
 @final
 class Topic:
-    """The topics by which a reader selects notes. They are stored and sent to other releases, so they keep their values."""
+    """The topics by which a reader selects notes. They are stored, so they keep their values."""
 
     ALERT: Final = "alert"
     ATTRIBUTION: Final = "attribution"
@@ -127,7 +127,7 @@ PARSE_NOTES: Final[Service[Callable[[str], tuple[RoundNote, ...]]]] = Service("h
 def resolve_notes(text: str, notes: Sequence[RoundNote]) -> tuple[RoundNote, ...]:
     """Return the notes of a report or a record that has this joined text and these records.
 
-    The two differ if an earlier release wrote it, or a program that knows only the text. The text then decides.
+    The two differ if its writer knew only the text. The text then decides.
     """
     if join_notes(notes) == text:
         return tuple(notes)

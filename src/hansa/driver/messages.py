@@ -177,7 +177,7 @@ class CoordinatorState(Message, frozen=True):
 
     @property
     def notes(self) -> tuple[RoundNote, ...]:
-        """The notes of the latest round. An earlier release kept them in the text of ``record``."""
+        """The notes of the latest round. Without their entry in ``memory``, they are those of ``record``."""
         if _NOTES not in self.memory:
             return read_notes(self.record)
         return msgspec.msgpack.decode(self.memory[_NOTES].array.tobytes(), type=tuple[RoundNote, ...])

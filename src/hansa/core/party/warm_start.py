@@ -45,7 +45,7 @@ class HasParams(Protocol):
 
 @runtime_checkable
 class _SupportsFormerNames(SupportsGivenLayout, Protocol):
-    """A learner that also trains models whose tensors have the names that an earlier release gave them."""
+    """A learner that also trains models whose tensors have other names than it gives them itself."""
 
     def has_former_names(self, given: Params, fresh: Params) -> bool:
         """Return whether ``given`` has such names, while ``fresh`` has the current ones."""
@@ -188,7 +188,7 @@ def _load_whole_model(party: str, earlier: Message, learner: Learner, fresh: Par
 
 
 def _omit_missing_buffers(fresh: Params, earlier: Layout) -> Params:
-    """Return ``fresh`` without the buffers that a model of an earlier release lacks because of their dtype.
+    """Return ``fresh`` without the buffers that the stored model lacks because of their dtype.
 
     Its parties built those themselves, and the trained weights fit only such values.
     """

@@ -61,7 +61,7 @@ class BoostingState(Message, frozen=True, omit_defaults=True):
 
 
 class RowScores(Message, frozen=True):
-    """The state in a run that began before 0.5.0. It holds the bin indices, shape (columns, rows), and no edges."""
+    """A stored state that holds the bin indices, shape (columns, rows), and no edges."""
 
     tag = "hansa.row-scores/1"
     discloses = "nothing: it stays with the party"

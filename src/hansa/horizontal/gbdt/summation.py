@@ -39,8 +39,7 @@ CHANCES_KEY: Final = "setup/chances"
 EVIDENCE_KEY: Final = "setup/evidence"
 """With guided splits, what the trees so far have shown of each feature."""
 INDICATOR_GROUPS_KEY: Final = "setup/indicator groups"
-"""The checkpoint's entry with the first feature and the width of each one-hot encoded column. A run that began before 0.8.0
-has none, and so resumes with its own bands."""
+"""The checkpoint's entry with the first feature and the width of each one-hot encoded column."""
 _OWN_KEYS: Final = (
     INDICATOR_GROUPS_KEY,
     *SETUP_KEYS,
@@ -93,7 +92,7 @@ class GroveState(Message, frozen=True, omit_defaults=True):
 
     @property
     def setup(self) -> Setup | None:
-        """The other results of the setup; None with DP, and in a checkpoint of 0.2.0."""
+        """The other results of the setup; None with DP."""
         return Setup.from_tensors(self.memory)
 
     @property

@@ -44,7 +44,7 @@ class Bins:
         edges: for a numeric feature, the upper edges of all its bins but the last; for a categorical one, the sorted
             categories.
         categorical: the indices of the categorical features.
-        float32: whether values are rounded to float32 before binning, as in models trained by 0.2.0 or earlier.
+        float32: whether values are rounded to float32 before binning, which a stored model's layout may ask for.
     """
 
     count: int

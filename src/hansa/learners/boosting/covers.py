@@ -1,8 +1,8 @@
 """The cover of a tree's nodes: the Hessian sums and row counts by which TreeSHAP weights the branches [1].
 
 Histogram-based training knows the covers. With bagging or cyclic training they would disclose one party's row counts,
-so they are estimated from the pooled bin counts, as if the features were independent. A model without either, such as
-one of 0.2.0, gets the same estimate for equally filled bins.
+so they are estimated from the pooled bin counts, as if the features were independent. A model without either
+gets the same estimate for equally filled bins.
 
 References:
     [1] Lundberg, Erion and Lee, "Consistent individualized feature attribution for tree ensembles", arXiv 1802.03888.

@@ -63,7 +63,7 @@ def encode_trees(trees: Trees, *, has_edges: bool = True) -> Params:
         "gain": _concatenate([tree.gain for tree in ensemble]),
         "left": np.packbits(np.concatenate([np.zeros((0, n_bins), np.bool_), *left]), axis=1),
     }
-    if not trees.bins.float32:  # a model of 0.2.0 keeps its layout, which marks its inputs as float32
+    if not trees.bins.float32:  # the layout without this entry marks the inputs as float32
         covers = [np.zeros((len(tree.column), 2)) if tree.cover is None else tree.cover for tree in ensemble]
         tensors["cover"] = np.concatenate([np.zeros((0, 2)), *covers])
     if trees.is_loss_inferred:

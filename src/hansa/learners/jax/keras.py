@@ -165,7 +165,7 @@ def _build_model(make: Callable[[], Any], seed: int) -> Stateless:
 def _name_exchanged(model: Stateless) -> dict[tuple[str, str], Entry]:
     """Return the trainable variables and statistics by layer name and variable name.
 
-    Layer names are those of 0.2.0: Keras's path with its numbers counted per model, and distinct for each layer.
+    A layer's name is Keras's path with its numbers counted per model, and distinct for each layer.
     """
     from hansa.learners.keras.variables import list_variables
 

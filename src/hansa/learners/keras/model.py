@@ -103,7 +103,7 @@ def _apply_role(entry: Entry) -> None:
 
 
 def _stays_with_party(spec: TensorSpec, sent: Collection[str] | None) -> bool:
-    """Return whether a variable of integers is missing from the run's model, as in those of earlier releases."""
+    """Return whether a variable of integers is missing from the run's model."""
     return spec.role == "statistic" and "float" not in spec.dtype and sent is not None and spec.name not in sent
 
 

@@ -386,7 +386,7 @@ def _list_accepted_paths(kind: type) -> list[str]:
     if kind in NETWORKS:
         return [_import_path(kind)]
 
-    # 0.1.0 stored an instance by its private module, without settings. A linear model predicts without them.
+    # A stored plan may name an estimator by its private module, without settings. A linear model predicts without them.
     return [_import_path(kind), f"{kind.__module__}:{kind.__name__}"]
 
 

@@ -71,9 +71,9 @@ def validate_floors(floors: Floors) -> Iterator[str]:
 def find_violations(floors: Floors, plan: PlanSummary, data: str, parties: int) -> Iterator[tuple[str, str]]:
     """Yield the setting and the reason for each floor that a run of ``parties`` data owners on ``data`` violates."""
     safeguards = plan.safeguards
-    if safeguards is None:  # 0.2.0 examined the offer, before these settings existed
+    if safeguards is None:
         for setting in _list_raised_floors(floors):
-            yield setting, "cannot be checked for an offer that an earlier release stored; submit the run again"
+            yield setting, "cannot be checked for this stored offer; submit the run again"
         return
 
     for reason in _find_key_violations(floors.min_key_level, safeguards):

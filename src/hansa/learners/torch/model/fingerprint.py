@@ -141,7 +141,7 @@ def get_adapter_config(fingerprint: bytes) -> bytes:
 
 
 def has_tensor_digest(fingerprint: bytes) -> bool:
-    """Return whether a ``LoRA`` fingerprint is of release 0.2.0, whose single digest covers the loaded tensors."""
+    """Return whether a ``LoRA`` fingerprint has a single digest, which covers the loaded tensors instead of their files."""
     return len(fingerprint) == _SKETCH_END + DIGEST_BYTES
 
 
