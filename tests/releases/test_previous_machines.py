@@ -31,7 +31,7 @@ def test_previous_release_is_refused_by_name_until_it_is_upgraded(tmp_path):
 
         # The owner has installed today's release, but has not restarted the node.
         federation.start_nodes({"east": previous})
-        assert "restart it" in read_refusal(federation, CURRENT, "east", "approve")
+        assert "restart it" in read_refusal(federation, CURRENT, "east", "pending")
         federation.stop("east", "hub")
 
         # A node and a command that have not been upgraded meet today's hub.
