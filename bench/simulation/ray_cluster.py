@@ -66,7 +66,7 @@ def _measure_case(name: str, address: str, size: Size) -> Figure:
     data = digits(size.of(1000, 20))
     cohort = size.of(COHORT, 4)
 
-    sides: dict[str, dict[str, Any]] = {"ray": {"on": f"ray:{address}"}, "processes": {"workers": 2}}
+    sides: dict[str, dict[str, Any]] = {"ray": {"backend": f"ray:{address}"}, "processes": {"workers": 2}}
     rates: dict[str, list[float]] = {side: [] for side in sides}
     models = set()
     for _ in range(size.of(REPEATS, 1)):

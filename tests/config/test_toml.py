@@ -49,7 +49,7 @@ name = "mean"
         ("aggregation[0]", 12),
         ("aggregation[0].name", 13),
         ("aggregation[1].name", 16),
-        ("aggregation[1].bound", 15),
+        ("aggregation[1].clip_norm", 15),
         ("aggregation[2]", 12),
         ("policy.protocols", 17),
         ("data", 0),

@@ -37,7 +37,7 @@ def send_outlier(sender: str, to: str, message: Message) -> Message:
     return PeerModel(message.round, Tensor(np.full_like(message.model.array, 1e12)))
 
 
-@pytest.mark.parametrize("defence", [{"byzantine": 1}, {"radius": 0.4}])
+@pytest.mark.parametrize("defence", [{"byzantine": 1}, {"clip_radius": 0.4}])
 def test_defence_tolerates_one_byzantine_peer(defence: dict[str, Any]) -> None:
     assert error(tampered(gossip(**defence), send_outlier)) < 1.2
 
@@ -48,13 +48,17 @@ def test_byzantine_peer_succeeds_without_defence() -> None:
 
 @pytest.mark.slow
 def test_inactive_clipping_radius_changes_nothing() -> None:
-    run, other = (simulate(Plan(gossip(**settings), LeastSquares()), DATA) for settings in ({}, {"radius": 1e6}))
+    run, other = (simulate(Plan(gossip(**settings), LeastSquares()), DATA) for settings in ({}, {"clip_radius": 1e6}))
     np.testing.assert_allclose(laws.outcome(run, PEERS[0]), laws.outcome(other, PEERS[0]), atol=1e-9)
 
 
 @pytest.mark.parametrize(
     ("settings", "pattern"),
-    [({"radius": 0.0}, "radius"), ({"byzantine": -1}, "byzantine"), ({"radius": 1.0, "byzantine": 1}, "two defences")],
+    [
+        ({"clip_radius": 0.0}, "clip_radius"),
+        ({"byzantine": -1}, "byzantine"),
+        ({"clip_radius": 1.0, "byzantine": 1}, "two defences"),
+    ],
 )
 def test_invalid_defence_settings_are_rejected(settings: dict[str, Any], pattern: str) -> None:
     with pytest.raises(ConfigError, match=pattern):

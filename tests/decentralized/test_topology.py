@@ -203,12 +203,12 @@ def test_peer_weights_match_matrix_row() -> None:
 @pytest.mark.parametrize(
     ("kind", "arguments"),
     [
-        (Ring, {"reach": 0}),
+        (Ring, {"neighbors_per_side": 0}),
         (ErdosRenyi, {"probability": 0.0}),
         (ErdosRenyi, {"probability": 1.1}),
         (ErdosRenyi, {"probability": float("nan")}),
         (RandomTargets, {"count": 0}),
-        (SmallWorld, {"reach": 0}),
+        (SmallWorld, {"neighbors_per_side": 0}),
         (SmallWorld, {"rewire": -0.1}),
         (SmallWorld, {"rewire": float("nan")}),
     ],

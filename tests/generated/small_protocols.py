@@ -11,10 +11,10 @@ SETTINGS = {
     "fedex_lora": {"scale": 1.5},
     "flora": {"scale": 1.5},
     "fleet": {"population": "phones", "differential_privacy": False},
-    "fedbuff": {"concurrency": PARTIES, "buffer": 2},
+    "fedbuff": {"concurrency": PARTIES, "buffer_size": 2},
     "fedgkt": {"width": FEATURES},  # the plan's learner is the server's model, which reads the clients' features
     "hierarchical": {"edges": 2, "cohort": 2},
-    **{name: {"generated": 12} for name in ("fedmd", "feddf", "one_shot")},
+    **{name: {"synthetic_examples": 12} for name in ("fedmd", "feddf", "one_shot")},
 }
 
 

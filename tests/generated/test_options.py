@@ -42,7 +42,7 @@ APPLIED_BY_SOURCE = """
 """Options that determine the examples before any component sees them. ``ids`` and ``person`` keep columns out of them."""
 CHECKED_AS = {"exposure": "weight", "x_test": "test", "y_test": "test"}
 APPLIED_BY_RUNTIME = {
-    hs.Plan: "checkpoints protocol seed name purpose data privacy files published_only code bundle cohort variables target targets features study"
+    hs.Plan: "checkpoints protocol seed name purpose data privacy files published_constructions_only code bundle cohort variables target targets features study"
     " labels optional_columns embeddings embed_whole adapted_parts rehearses_sandbox lean_scripts marks_initial_model learned_codebook require_same_classes preparation defaults",
     DataSpec: "source seed options roles folder sites",
     Simulation: "workers on gpus threads faults devices baselines on_failure checkpoint_every keep_checkpoints record"

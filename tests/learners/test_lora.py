@@ -62,7 +62,7 @@ def make_learner(base: Path, **settings: Any) -> Torch:
         ({"rank": 0}, "rank must be an integer of at least 1"),
         ({"alpha": 0}, "alpha must be an integer of at least 1"),
         ({"classes": 1}, "at least 2, not 1"),
-        ({"targets": "query"}, "LoRA.target_modules must be"),
+        ({"target_modules": "query"}, "LoRA.target_modules must be"),
     ],
 )
 def test_invalid_settings_are_rejected(settings: dict[str, Any], message: str) -> None:
@@ -80,7 +80,7 @@ def test_base_must_be_listed_in_policy() -> None:
         LoRA(base="hf:distilgpt2@refs/pr/1")()  # anyone can open a pull request
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model=LoRA(base="hf:/etc")))
     assert summary_of(plan).code == ("hf:/etc",)
-    assert Policy(allowed_imports=("hf:/etc", "hf:*")).code
+    assert Policy(allowed_imports=("hf:/etc", "hf:*")).allowed_imports
 
 
 @pytest.mark.slow

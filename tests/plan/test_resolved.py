@@ -16,7 +16,11 @@ from tests.generated.protocols import recipes
 FEDAVG = {"name": "fedavg", "rounds": 2, "cohort": 60}
 BUNDLE = "sha256:" + "0" * 64
 LEARNERS = {
-    **{name: {"model": "models:net"} for name in ("torch", "jax", "keras", "lightning", "hugging_face")},
+    **{name: {"model": "models:net"} for name in ("torch", "keras", "lightning")},
+    "jax": {"model": ["math:floor", "math:ceil"]},  # a plan only imports these two functions
+    "hugging_face": {"trainer": "models:trainer"},
+    "xgboost": {"params": {"objective": "binary:logistic"}},
+    "lightgbm": {"params": {"objective": "binary"}},
     "torch_loop": {"model": "models:net", "train": "models:train"},
     "script": {"program": "train.py"},
     "flower": {"app": "app:client"},

@@ -1,4 +1,4 @@
-"""Statements show the maturity of a plan's constructions and flag toy keys; published_only selects or rejects."""
+"""Statements show the maturity of a plan's constructions and flag toy keys; published_constructions_only selects or rejects."""
 
 from dataclasses import dataclass, fields, replace
 from pathlib import Path

@@ -59,7 +59,7 @@ def test_target_is_met_by_first_qualifying_round(
 def test_only_differing_settings_are_listed(tmp_path: Path) -> None:
     assert dict(compare_two_runs(tmp_path).settings) == {
         "seed": (7, 8),
-        "aggregation[0].bound": (10.0, 10),
+        "aggregation[0].clip_norm": (10.0, 10),
         "extra": (None, "x"),
     }
 

@@ -75,8 +75,8 @@ CASES = [
         {"devices": FLEET, "faults": FAULTS},
     ),
     Case("scaffold", "hansa.horizontal.optimization.scaffold:Scaffold", {"cohort": 6}, {"devices": FLEET}),
-    Case("fedbuff", FEDBUFF, {"concurrency": 8, "buffer": 3}, {"devices": FLEET}),
-    Case("fedbuff at once", FEDBUFF, {"concurrency": 8, "buffer": 3}),
+    Case("fedbuff", FEDBUFF, {"concurrency": 8, "buffer_size": 3}, {"devices": FLEET}),
+    Case("fedbuff at once", FEDBUFF, {"concurrency": 8, "buffer_size": 3}),
     Case("d_psgd", "hansa.decentralized.d_psgd:DecentralizedSGD", {"evaluate_every": 2}),
     Case(
         "d_psgd with losses",

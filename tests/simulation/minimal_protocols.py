@@ -46,7 +46,7 @@ def build_minimal_protocol(name: str) -> Protocol:
     turns = {"alternating_tensors": ("weight", "bias")} if name == "rolora" else {}  # its default is for adapters
     quick = {"local_steps": 3, "inner_steps": 2} if name == "pfedme" else {}
     scale = {"scale": 1.5} if any(field.name == "scale" for field in fields(kind)) else {}
-    public = {"generated": 9} if any(field.name == "generated" for field in fields(kind)) else {}
+    public = {"synthetic_examples": 9} if any(field.name == "synthetic_examples" for field in fields(kind)) else {}
     quorum = {"quorum": 0.5} if name in ("cross_site", "evaluate", "fleet") else {}  # this run drops messages
     protocol: Protocol = kind(
         **{setting: SETTINGS[setting] for setting in required}, **turns, **quick, **scale, **public, **quorum

@@ -126,9 +126,9 @@ def test_model_of_0_2_rounds_its_inputs_to_float32():
 @pytest.mark.parametrize(
     ("settings", "aggregation"),
     [
-        ({"shown": True}, hs.mean()),
-        ({"shown": True, "bagging": True}, hs.mean()),
-        ({"shown": True, "cyclic": True}, hs.mean()),
+        ({"reveal_histograms": True}, hs.mean()),
+        ({"reveal_histograms": True, "bagging": True}, hs.mean()),
+        ({"reveal_histograms": True, "cyclic": True}, hs.mean()),
         pytest.param({}, hs.clip(1.0) | hs.secure_sum(), marks=pytest.mark.slow),
         ({"record_level_dp": hs.analytics.RecordLevelDP(epsilon=10.0), "ranges": ((1e9 - 0.5, 1e9 + 6.5),)}, hs.mean()),
     ],

@@ -150,7 +150,7 @@ def test_resume_reproduces_the_same_noise() -> None:
 def test_settings_without_dp_guarantee_are_rejected() -> None:
     for settings, learner, pattern in (
         ({"ranges": RANGE}, {"loss": "squared_error"}, "unbounded sensitivity"),
-        ({"ranges": RANGE}, {"rows": 0.5}, "row subsampling"),
+        ({"ranges": RANGE}, {"subsample": 0.5}, "row subsampling"),
         ({"ranges": ()}, {}, "needs ranges"),
         ({"ranges": ((1.0, 0.0),)}, {}, "needs ranges"),
         ({"ranges": RANGE, "bagging": True}, {}, "remove bagging"),

@@ -49,7 +49,7 @@ def train_gbdt(
 
 
 @pytest.mark.slow(except_for=["3-more1"])
-@pytest.mark.parametrize(("classes", "more"), [(2, {"leaves": 3}), (3, {}), (0, {"loss": "squared_error"})])
+@pytest.mark.parametrize(("classes", "more"), [(2, {"max_leaves": 3}), (3, {}), (0, {"loss": "squared_error"})])
 def test_trees_match_pooled_training(classes: int, more: Any) -> None:
     x, y = table(classes)
     data, learner = pooled_data(classes), BoostedTrees(**SMALL, **more)
@@ -160,7 +160,7 @@ def test_runs_over_network(bagging: bool) -> None:
 
 def test_forest_averages_trees_with_row_and_column_subsampling() -> None:
     data = pooled_data(2).partition(hs.data.IID(), parties=3, test=0.0)
-    config: Any = {**SMALL, "learning_rate": 1.0, "rows": 0.6, "columns": 0.4}
+    config: Any = {**SMALL, "learning_rate": 1.0, "subsample": 0.6, "colsample_bynode": 0.4}
     nine, single = (BoostedTrees(num_parallel_tree=count, **config) for count in (9, 1))
     forest, tree = (
         learner.trees(train_gbdt(data, rounds=1, learner=learner).params).trees for learner in (nine, single)
@@ -195,7 +195,7 @@ def test_run_predicts_new_rows(tmp_path: Path) -> None:
     assert np.mean([prediction == "abc"[label] for prediction, label in zip(predictions, y, strict=True)]) > 0.75
 
 
-@pytest.mark.parametrize(("classes", "more"), [(2, {}), (3, {"leaves": 3}), (0, {"loss": "squared_error"})])
+@pytest.mark.parametrize(("classes", "more"), [(2, {}), (3, {"max_leaves": 3}), (0, {"loss": "squared_error"})])
 def test_bagging_with_one_or_identical_clients_matches_boosting(classes: int, more: Any) -> None:
     """Three clients with the same rows fit the same residuals, so their averaged trees make one boosting step."""
     learner, (x, y) = BoostedTrees(**SMALL, **more), table(classes)

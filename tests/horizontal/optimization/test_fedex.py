@@ -32,7 +32,7 @@ def test_equivalent_settings_match_fedavg_on_the_training_split() -> None:
     np.testing.assert_allclose(model(searched), model(plain), atol=1e-6)
 
 
-@pytest.mark.parametrize("way", [{}, {"rate": 0.0, "halve_every": 3}])
+@pytest.mark.parametrize("way", [{}, {"policy_learning_rate": 0.0, "halve_every": 3}])
 def test_finds_good_setting_among_divergent_ones(way: dict[str, Any]) -> None:
     rates = (1e-6, 1.0, 1e3, 1e200)
     outcome = run(hs.FedEx(**SETTINGS, learning_rates=rates, **way), DATA, LeastSquares(epochs=1))
@@ -108,7 +108,7 @@ def test_search_that_violates_plan_privacy_is_rejected() -> None:
         ({"learning_rates": (1.0,)}, "needs 2 to 20 settings"),
         ({"learning_rates": (1.0, 1.0)}, "duplicates"),
         ({"local_epochs": tuple(range(1, 9))}, "got 32"),
-        ({"rate": 0.0}, "no setting would ever be preferred"),
+        ({"policy_learning_rate": 0.0}, "no setting would ever be preferred"),
         ({"validation_fraction": 1.0}, "validation_fraction"),
     ):
         with pytest.raises(ConfigError, match=pattern):

@@ -175,7 +175,7 @@ def test_unusable_cluster_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
             "backend must be 'ray' or 'ray:ADDRESS', not 'ray:'",
         ),  # as from "ray:$HEAD" where HEAD is not set
         ({"gpus": 0.5}, "gpus is for workers on Ray"),
-        ({"on": "ray", "gpus": -1.0}, "gpus must be 0 or more"),
+        ({"backend": "ray", "gpus": -1.0}, "gpus must be 0 or more"),
     ],
 )
 def test_invalid_ray_settings_are_rejected(settings: dict[str, Any], message: str) -> None:

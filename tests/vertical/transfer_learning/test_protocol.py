@@ -161,7 +161,9 @@ def test_small_overlap_or_real_targets_fail_the_run(data, kind, error):
     assert isinstance(run.error, kind) and error in f"{run.error} {[failure.error for failure in run.failures]}"
 
 
-@pytest.mark.parametrize("setting", [{"epochs": 3}, {"width": 2}, {"alignment": 0.5}, {"optimizer": hs.SGD(0.1)}])
+@pytest.mark.parametrize(
+    "setting", [{"epochs": 3}, {"width": 2}, {"alignment_loss_weight": 0.5}, {"optimizer": hs.SGD(0.1)}]
+)
 def test_settings_of_the_former_network_say_that_they_have_no_effect(setting):
     with pytest.warns(UserWarning, match=f"{next(iter(setting))}.* has no effect"):
         hs.simulate(plan(**setting), tables()).raise_if_failed()
