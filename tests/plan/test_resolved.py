@@ -18,7 +18,7 @@ BUNDLE = "sha256:" + "0" * 64
 LEARNERS = {
     **{name: {"model": "models:net"} for name in ("torch", "keras", "lightning")},
     "jax": {"model": ["math:floor", "math:ceil"]},  # a plan only imports these two functions
-    "hugging_face": {"trainer": "models:trainer"},
+    "hugging_face": {"model": "models:net", "trainer": "models:trainer"},
     "xgboost": {"params": {"objective": "binary:logistic"}},
     "lightgbm": {"params": {"objective": "binary"}},
     "torch_loop": {"model": "models:net", "train": "models:train"},
@@ -78,10 +78,8 @@ def test_learner_reads_back(name):
     tables = {"protocol": FEDAVG, "learner": {"name": name, **LEARNERS.get(name, {})}}
     if name in ("script", "flower"):
         tables["code"] = BUNDLE
-    if name == "boosted_trees":
-        tables["protocol"] = {"name": "boosting", "reveal_histograms": True}
-    if name in ("xgboost", "lightgbm"):
-        tables["protocol"] = {"name": "cyclic"}
+    if name in ("boosted_trees", "xgboost", "lightgbm"):
+        tables["protocol"] = {"name": "boosting", "reveal_histograms": True, "bagging": name != "boosted_trees"}
 
     assert_reads_back(read(tables))
 

@@ -98,7 +98,7 @@ def test_empty_file_has_safe_defaults() -> None:
     node, hub = parse(NodeSettings, "", PATH), parse(HubSettings, "", PATH)
     assert node.policy.approval == "manual"
     assert not (node.policy.protocols or node.policy.learners or node.policy.submitters or node.policy.data)
-    assert node.listen is None and node.health is None and hub.health is None
+    assert node.listen is None and node.metrics_listen is None and hub.metrics_listen is None
     assert hub.listen == Address("127.0.0.1", 7400)
     assert node.limits.gpus == ()
 
@@ -109,8 +109,8 @@ def test_timeouts_are_finite() -> None:
         settings_type: Any = NodeSettings if kind is NodeLimits else HubSettings
         for field in fields(kind):
             if field.type == "Seconds":
-                # keep = 0 means forever, but it is not a timeout.
-                is_retention = field.name == "keep"
+                # retention = 0 means forever, but it is not a timeout.
+                is_retention = field.name == "retention"
                 may_be_zero = is_retention or field.name.endswith("_grace_period")  # 0 allows no late renewal
                 default = getattr(kind(), field.name)
                 assert default == 0 if is_retention else default < float("inf")
@@ -139,10 +139,10 @@ def test_full_node_config() -> None:
     [limits]
     memory = "8GB"
     gpus = [0, 2]
-    run = "12h"
+    max_run_time = "12h"
     """
     node = parse(NodeSettings, text, PATH)
-    assert node.listen == Address("0.0.0.0", 7402) and node.health == Address("127.0.0.1", 0)
+    assert node.listen == Address("0.0.0.0", 7402) and node.metrics_listen == Address("127.0.0.1", 0)
     assert node.limits == NodeLimits(memory=8 * 10**9, gpus=(0, 2), max_run_time=43200.0)
     assert node.policy.require_stages == (Required("clip"), Required("clip", max={"clip_norm": 1.0}))
     assert (
@@ -161,12 +161,12 @@ def test_bare_numbers_are_bytes_and_seconds() -> None:
 def test_reports_all_errors_with_line_numbers() -> None:
     errors = parse_errors(
         NodeSettings,
-        'helth = ""\nlisten = ":7400"\nmetrics_listen = 5\n\n[limits]\nmemory = "8 gigs"\nthread = 2\nthreads = 1.5\n\n'
+        'metrics_lisen = ""\nlisten = ":7400"\nmetrics_listen = 5\n\n[limits]\nmemory = "8 gigs"\nthread = 2\nthreads = 1.5\n\n'
         '[policy]\nprotocols = ["fedvag"]\nrequire_stages = ["clp"]\napproval = "auto"\nsubmitters = "ada"\n\n'
         '[data.Hearts]\nsource = "csv:x.csv"\ntest = 2\n\n[data.lungs]\nsorce = "csv:x.csv"\n',
     )
     assert [re.match(r"line (\d+): \[([\w.]+)\]", line).groups() for line in errors] == [  # type: ignore[union-attr]
-        ("1", "helth"),
+        ("1", "metrics_lisen"),
         ("2", "listen"),
         ("3", "metrics_listen"),
         ("6", "limits.memory"),
@@ -210,7 +210,7 @@ def test_range_errors_have_line_numbers() -> None:
         (NodeSettings, '[policy]\napproval = "manul"', "did you mean 'manual'"),
         (
             NodeSettings,
-            '[policy]\nrequire_stages = [{ stage = "clip", max = { bnd = 10.0 } }]',
+            '[policy]\nrequire_stages = [{ stage = "clip", max = { clip_nrm = 10.0 } }]',
             "did you mean 'clip_norm'",
         ),
         (
@@ -273,7 +273,11 @@ def test_port_zero_is_preserved() -> None:
             '[policy]\naproval = "manual"',
             "line 2: [policy.aproval] the table [policy] has no setting 'aproval'; did you mean 'approval'?",
         ),
-        (HubSettings, "[limits]\nrunn = 3", "line 2: [limits.runn] the table [limits] has no setting 'runn'; did you"),
+        (
+            HubSettings,
+            "[limits]\nmax_runn_time = 3",
+            "line 2: [limits.max_runn_time] the table [limits] has no setting 'max_runn_time'; did you",
+        ),
         (NodeSettings, "[data.x]\ntest = 0.2", "line 1: [data.x] the table [data.x] needs the setting 'source'"),
         (NodeSettings, "limits = 3", "line 1: [limits] expected a table, got a number"),
     ],
