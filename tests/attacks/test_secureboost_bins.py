@@ -9,6 +9,7 @@ from hansa.errors import ConfigError
 from hansa.testing import laws
 from hansa.vertical import SecureBoost
 from hansa.vertical.secureboost.bin_noise import randomize_bins
+from tests.vertical.row_parts import divide_rows
 
 RNG, IDS = np.random.default_rng(0), np.arange(150)
 X = RNG.normal(size=(150, 4))
@@ -27,7 +28,7 @@ def test_guest_recovers_only_the_bins_that_were_kept(bin_noise, lowest, highest)
     run = hs.simulate(plan(20, bin_noise), DATA, record=("guest", "host")).raise_if_failed()
     host = run.results["host"]
     estimate = bin_reconstruction_attack(*observed_histograms(run.view("guest"), run.view("host")))
-    true = host.codes(DATA["host"].x[host.alignment.rows.array[:120]])
+    true = host.codes(DATA["host"].x[divide_rows(host.alignment).fitted])
     assert lowest <= (estimate == true).mean() <= highest
 
 

@@ -21,6 +21,7 @@ from hansa.learners import MLP, SGD
 from hansa.learners.metrics import roc_auc
 from hansa.vertical import NetworkPart, SplitLearning
 from hansa.vertical.engine.masked_scores import HostScores
+from tests.vertical.row_parts import divide_rows
 
 ROWS = 600
 X = np.random.Generator(np.random.Philox(1)).normal(size=(ROWS, 5)).astype(np.float32)
@@ -29,7 +30,7 @@ Y = (X[:, 1] * X[:, 2] + 0.3 * X[:, 0] > 0).astype(np.int64)
 
 
 def train(protocol: SplitLearning, rows: int = ROWS) -> tuple[hs.Run, NetworkPart, Array, Array]:
-    """Train; return the run, the host's model part, and the host's features and the labels in PSI order."""
+    """Train; return the run, the host's model part, and the host's features and the labels, training rows first."""
     ids = np.arange(rows)
     data = {
         "guest": hs.data.arrays(X[:rows, :1], Y[:rows], ids=ids),
@@ -38,7 +39,7 @@ def train(protocol: SplitLearning, rows: int = ROWS) -> tuple[hs.Run, NetworkPar
     run = hs.simulate(hs.Plan(protocol), data, record=("guest", "host")).raise_if_failed()
     part = run.results["host"]
     assert isinstance(part, NetworkPart)
-    order = part.alignment.rows.array
+    order = part.alignment.sort_training_first()
     return run, part, X[order, 1:], Y[order]
 
 
@@ -52,13 +53,14 @@ def test_view_gives_cut_layer_messages_per_row() -> None:
     frozen = SplitLearning(epochs=2, batch_size=7, embedding_dim=3, optimizer=SGD(1e-30), label_defense="none")
     run, part, x, _ = train(frozen, 40)
     assert isinstance(frozen.bottom, MLP)
-    sent = frozen.bottom.predict(part.bottom, part.standardized(x[:32]))
+    n_fitted = len(divide_rows(part.alignment).fitted)
+    sent = frozen.bottom.predict(part.bottom, part.standardized(x[:n_fitted]))
     np.testing.assert_allclose(
         observed_representations(run.view("guest"), guest_part(run)), np.tile(sent, 2), atol=1e-5
     )
     batches = observed_gradients(run.view("host"), part)
-    assert [gradients.shape for _, gradients in batches] == [(8, 3)] * 4
-    assert sorted(np.concatenate([rows for rows, _ in batches])) == [*range(32)]
+    assert len(batches) == n_fitted // 7 and all(gradients.shape == (len(rows), 3) for rows, gradients in batches)
+    assert sorted(np.concatenate([rows for rows, _ in batches])) == [*range(n_fitted)]
 
 
 def test_secure_sum_reveals_only_the_sum() -> None:
@@ -68,18 +70,19 @@ def test_secure_sum_reveals_only_the_sum() -> None:
     data = {"guest": hs.data.Columns({"guest": guest}), "host": hs.data.Columns(hosts)}
     frozen = SplitLearning(epochs=2, batch_size=32, embedding_dim=3, optimizer=SGD(1e-30), secure_sum=True)
     run = hs.simulate(hs.Plan(frozen), data, record=("guest",)).raise_if_failed()
-    sent = np.zeros((32, 3))
+    sent = 0.0
     for name, table in hosts.items():
         part = run.results[name]
         assert isinstance(part, NetworkPart) and isinstance(frozen.bottom, MLP)
-        sent += frozen.bottom.predict(part.bottom, part.standardized(table.x[part.alignment.rows.array[:32]]))
+        sent += frozen.bottom.predict(part.bottom, part.standardized(table.x[divide_rows(part.alignment).fitted]))
     np.testing.assert_allclose(
         observed_representations(run.view("guest"), guest_part(run)), np.tile(sent, 2), atol=1e-5
     )
     single = [message.scores.array for message in run.view("guest").of(HostScores) if isinstance(message, HostScores)]
     bits = np.unpackbits(np.concatenate(single).view(np.uint8).reshape(-1, 8), axis=1).mean(axis=0)
     # Without masks, the high bits of fixed-point values would be far from uniform.
-    assert len(single) == 6 and bits.min() > 0.35 and bits.max() < 0.65
+    # Each of two hosts sends one batch and the validation rows in each of two epochs, and then the test rows.
+    assert len(single) == 2 * (2 * 2 + 1) and bits.min() > 0.35 and bits.max() < 0.65
 
 
 @cache

@@ -139,5 +139,6 @@ def test_personal_layers_are_scored_by_the_parties_and_leave_a_backdoor_unknown(
     plan = hs.Plan(hs.FedPer(rounds=1, cohort=5), hs.learners.MLP((4,)))
     data = make_sites(5)
     clean, backdoor = audit_attacks(plan, data, attacks={"backdoor": Backdoor()}, defences={"mean": plan.aggregation})
-    assert clean.scores == {"mean": hs.simulate(plan, data).metrics["party_accuracy"]}
+    assert clean.metric == "roc_auc"
+    assert clean.scores == {"mean": hs.simulate(plan, data).metrics["party_roc_auc"]}
     assert backdoor.harms_mean is None

@@ -55,7 +55,7 @@ def test_card_has_no_local_paths_or_links(tmp_path: Path) -> None:
 
 def test_card_omits_party_names_under_client_level_dp(tmp_path: Path) -> None:
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=4)
-    for privacy, named in ((None, True), (PrivacyBudget(8.0), False)):
+    for privacy, named in ((None, True), (PrivacyBudget(8.0, unit="client"), False)):
         plan = hs.Plan(
             hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax(), hs.clip(1.0) | hs.mean("uniform"), privacy=privacy
         )

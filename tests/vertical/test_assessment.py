@@ -8,6 +8,7 @@ import hansa as hs
 from hansa.learners.boosting.gradient_boosting import GradientBoosting
 from hansa.vertical import JointPrediction, SecureBoost, SplitLearning
 from tests.vertical.linear.default_fits import he, mpc, predict, split, train
+from tests.vertical.row_parts import divide_rows
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(200, 4))
@@ -34,16 +35,16 @@ def test_the_assessment_is_that_of_the_kept_models_predictions(protocol, y):
 
     part = run.results["guest"]
     alignment = part.own.alignment if isinstance(protocol, SecureBoost) else part.alignment
-    held_out = alignment.rows.array[-60:]
+    held_out = divide_rows(alignment).test
     score = metrics.roc_auc_score if y is CLASSES else metrics.r2_score
     expected = score(y[held_out], predict(run, data)[held_out])
 
     (assessment,) = run.assessments
-    assert (assessment.source, assessment.rows) == ("guest", 60)
+    assert (assessment.source, assessment.rows) == ("guest", len(held_out))
     assert assessment.metrics[assessment.headline] == pytest.approx(expected, abs=1e-5)
     assert assessment.interval[0] < expected < assessment.interval[1]
     if isinstance(protocol, SecureBoost):
-        assert assessment.round == run.history[-1].round - 3
+        assert assessment.round == part.rounds < run.history[-1].round
 
 
 def test_a_joint_prediction_is_assessed_on_all_its_labelled_rows():

@@ -8,6 +8,7 @@ import hansa as hs
 from hansa.vertical import JointCorrelation, JointPrediction, MPCRegression, SplitLearning
 from hansa.vertical.engine.metrics import compute_metrics
 from tests.vertical.linear.default_fits import predict, split, train
+from tests.vertical.row_parts import divide_rows
 
 RNG = np.random.default_rng(0)
 X, COUNTS = RNG.normal(size=(90, 4)) @ RNG.normal(size=(4, 4)), RNG.integers(0, 4, 90)
@@ -74,7 +75,7 @@ def test_split_learning_measures_errors_in_the_targets_units():
     y = Y * 1e6 + 3e6
     data = split(X, y, weights=COUNTS + 1)
     run = train(SplitLearning(epochs=1), data)
-    rows = run.results["guest"].alignment.rows.array[-18:]
+    rows = divide_rows(run.results["guest"].alignment).test
     expected = metrics.mean_squared_error(y[rows], predict(run, data)[rows], sample_weight=COUNTS[rows] + 1)
     assert run.metrics["test_mse"] == run.metrics["test_loss"] == pytest.approx(expected, rel=1e-4)
 

@@ -68,7 +68,7 @@ def test_feature_selection_depends_only_on_randomized_labels(kind, monkeypatch):
     monkeypatch.setattr("hansa.vertical.engine.aligned_labels.randomize_labels", lambda *arguments: noisy)
 
     def select(y, epsilon):
-        plan = hs.Plan(kind(label_epsilon=epsilon, weights=True, bins=5, min_bin_share=0.1, **TOY))
+        plan = hs.Plan(kind(label_epsilon=epsilon, woe_encode=True, bins=5, min_bin_share=0.1, **TOY))
         return hs.simulate(plan, make_tables(y)).raise_if_failed().results["host"].values.array.tolist()
 
     assert select(np.arange(ROWS) % 2, 1.0) == select(np.zeros(ROWS, int), 1.0) == select(noisy, None)

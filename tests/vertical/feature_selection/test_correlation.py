@@ -19,6 +19,7 @@ from hansa.vertical.feature_selection import correlation as joint_correlation
 from hansa.vertical.feature_selection.he_inner_products import EncryptedInnerProducts
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
+from hansa.vertical.psi.repeated_rows import RowCounts
 from tests.vertical.linear.he_cases import COLUMNS, ROWS, X, data
 
 
@@ -61,7 +62,14 @@ def test_discloses_only_declared_messages() -> None:
     peer_messages: set[type[Message]] = {joint_correlation.MaskedProducts}
     received: dict[str, set[type[Message]]] = {
         "guest": {*psi_messages, *peer_messages, joint_correlation.HostProducts},
-        "host": {*psi_messages, *peer_messages, intersection.Common, joint_correlation.EncryptedColumns, Inflation},
+        "host": {
+            *psi_messages,
+            *peer_messages,
+            intersection.Common,
+            RowCounts,
+            joint_correlation.EncryptedColumns,
+            Inflation,
+        },
     }
     run = laws.discloses_only(plan(), data(), received, record=("shop", "guest"))
     # A host that decrypts its inner products with another host sees masked values.

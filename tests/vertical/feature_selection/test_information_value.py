@@ -20,6 +20,7 @@ from hansa.vertical.feature_selection import information_value
 from hansa.vertical.feature_selection.information_value import AllEvidence, Evidence
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
+from hansa.vertical.psi.repeated_rows import RowCounts
 from tests.vertical.secureboost.cases import COLUMNS, TARGETS, X, data
 
 BINS = 6
@@ -58,7 +59,7 @@ def test_discloses_only_declared_messages() -> None:
     psi_messages: set[type[Message]] = {intersection.Blinded, intersection.Places, SameRows}
     laws.discloses_only(plan(), data(), {
         "guest": {*psi_messages, information_value.LabelSums},
-        "host": {*psi_messages, intersection.Common, information_value.EncryptedLabels, Evidence},
+        "host": {*psi_messages, intersection.Common, RowCounts, information_value.EncryptedLabels, Evidence},
     })  # fmt: skip
 
 

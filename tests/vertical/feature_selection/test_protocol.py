@@ -26,6 +26,8 @@ from hansa.vertical.feature_selection import information_value
 from hansa.vertical.feature_selection.protocol import Kept
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
+from hansa.vertical.psi.repeated_rows import RowCounts
+from hansa.vertical.psi.shared_split import SplitRows
 from tests.vertical.feature_selection.cases import PARTIES, ROWS, X, Y, data, plan
 
 
@@ -86,18 +88,18 @@ def test_training_and_inference_use_the_selected_features() -> None:
 
 
 def test_discloses_only_declared_messages() -> None:
-    psi_messages: set[type[Message]] = {intersection.Blinded, intersection.Places, SameRows, SavedStates}
+    psi_messages: set[type[Message]] = {intersection.Blinded, intersection.Places, SavedStates}
     products: set[type[Message]] = {joint_correlation.MaskedProducts}
     evidence: set[type[Message]] = {information_value.EncryptedLabels, information_value.Evidence}
     received: dict[str, set[type[Message]]] = {
-        "guest": {*psi_messages, *products, information_value.LabelSums, joint_correlation.HostProducts},
+        "guest": {*psi_messages, *products, information_value.LabelSums, joint_correlation.HostProducts, SameRows},
         "host": {
             *psi_messages, *products, *evidence, intersection.Common, joint_correlation.EncryptedColumns,
-            joint_correlation.Inflation, Kept,
+            joint_correlation.Inflation, Kept, RowCounts, SplitRows,
         },
     }  # fmt: skip
     run = laws.discloses_only(plan(), data(), received, record=("phone",))
-    # Without weights=True a host learns only one number per feature.
+    # Without woe_encode=True a host learns only one number per feature.
     (message,) = run.view("phone").of(information_value.Evidence)
     assert isinstance(message, information_value.Evidence) and message.weights.array.size == 0
 

@@ -15,6 +15,7 @@ from hansa.errors import DataError
 from hansa.simulation.plan_data import load_role_data
 from hansa.testing.interception import attempted_anew
 from hansa.vertical.engine.checkpoint import Resumable
+from tests.vertical.row_parts import divide_rows
 
 pytestmark = pytest.mark.filterwarnings("ignore:column .zip. is read as numbers")
 
@@ -88,8 +89,7 @@ def by_id(run):
 
 def held_out_ids(model, guest):
     part = model.states["guest"]
-    rows = getattr(part, "own", part).alignment.rows.array
-    return guest.ids[rows[len(rows) - round(len(rows) * 0.2) :]].tolist()
+    return guest.ids[divide_rows(getattr(part, "own", part).alignment).test].tolist()
 
 
 MATRIX = [case for case in itertools.product(PROTOCOLS, OPTIONS) if case[1] != "keep" or case[0] == "trees"]

@@ -58,7 +58,7 @@ def part_of(run: hs.Run, name: str) -> RegressionPart:
 
 def central(
     family: Family,
-    order: Array,
+    train: Array,
     batches: int,
     rate: float,
     l1: float,
@@ -66,8 +66,7 @@ def central(
     y: Array | None = None,
     noise: Any = 0.0,
 ) -> Array:
-    """Return the weights (intercept last) after three epochs of centralized gradient descent on 80% of the rows."""
-    train = order[: ROWS - round(ROWS * 0.2)]
+    """Return the weights (intercept last) after three epochs of centralized gradient descent on the rows ``train``."""
     x, y = X[train].astype(np.float64), (TARGETS[family] if y is None else y)[train].astype(np.float64)
     x = np.concatenate([(x - x.mean(0)) / x.std(0), np.ones((len(x), 1))], axis=1)
     y = (y - y.mean()) / y.std() if family == "linear" else y

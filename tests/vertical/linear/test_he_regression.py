@@ -26,7 +26,10 @@ from hansa.vertical.linear.glm import Family
 from hansa.vertical.linear.he_gradients import EncryptedGLM, derive_public_key
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
+from hansa.vertical.psi.repeated_rows import RowCounts
+from hansa.vertical.psi.shared_split import SplitRows
 from tests.vertical.linear.he_cases import COLUMNS, ROWS, SCORE, TARGETS, X, central, data, large_data, part_of, plan
+from tests.vertical.row_parts import divide_rows
 
 
 @pytest.mark.slow(except_for=["poisson-14-0.0-0.1"])
@@ -45,8 +48,9 @@ def test_matches_centralized_gradient_descent(
     run = hs.simulate(plan(family, 0.3, **settings), data(family))
     guest, shop, phone = (part_of(run, name) for name in COLUMNS)
     ids = data(family)["guest"].shard(0).train.ids
-    batches = 1 if batch_size is None else 29 // batch_size
-    expected = central(family, ids[guest.alignment.rows.array], batches, 0.3, l1, l2, noise=np.array(target_noise[-3:]))
+    train = ids[divide_rows(guest.alignment).training]
+    batches = 1 if batch_size is None else len(train) // batch_size
+    expected = central(family, train, batches, 0.3, l1, l2, noise=np.array(target_noise[-3:]))
     actual = np.concatenate([part.weights.array for part in (guest, shop, phone)])
     np.testing.assert_allclose(actual, expected[[0, 4, 1, 2, 3]], atol=2e-3)
     assert np.abs(actual).max() > 0.2 and (l1 == 0 or (actual == 0).any())
@@ -62,15 +66,17 @@ def test_multiclass_is_one_vs_rest(kind: Any, target_noise: list[Array]) -> None
         config |= {"learning_rate": 0.3}
     run = hs.simulate(hs.Plan(kind(**config)), data(y=y))
     guest, shop, phone = (part_of(run, name) for name in COLUMNS)
-    order = data(y=y)["guest"].shard(0).train.ids[guest.alignment.rows.array]
+    ids = data(y=y)["guest"].shard(0).train.ids
+    rows = divide_rows(guest.alignment)
+    train, test = ids[rows.training], ids[rows.test]
     expected = np.stack(
-        [central("logistic", order, 1, 0.3, 0.05, 0.1, y == label, target_noise[0][:, label]) for label in range(3)]
+        [central("logistic", train, 1, 0.3, 0.05, 0.1, y == label, target_noise[0][:, label]) for label in range(3)]
     )
     actual = np.concatenate([part.weights.array for part in (guest, shop, phone)], axis=1)
     np.testing.assert_allclose(actual, expected[:, [0, 4, 1, 2, 3]], atol=2e-3)
     parts = zip(COLUMNS, (guest, shop, phone), strict=True)
-    scores = np.sum([part.scores(X[order][-7:, COLUMNS[name]]) for name, part in parts], axis=0)
-    assert run.metrics["test_accuracy"] == (scores.argmax(axis=1) == y[order][-7:]).mean()
+    scores = np.sum([part.scores(X[test][:, COLUMNS[name]]) for name, part in parts], axis=0)
+    assert run.metrics["test_accuracy"] == (scores.argmax(axis=1) == y[test]).mean()
     with pytest.raises(ConfigError, match="needs a classification family"):
         kind(family="linear", classes=3)
 
@@ -90,7 +96,7 @@ def test_weights_table_uses_feature_names() -> None:
 
 
 def test_discloses_only_declared_messages() -> None:
-    psi_messages: set[type[Message]] = {intersection.Blinded, intersection.Places, SameRows, SavedStates}
+    psi_messages: set[type[Message]] = {intersection.Blinded, intersection.Places, SavedStates}
     answers: set[type[Message]] = {
         he_regression.CoordinatorKey,
         he_regression.OpenedGradient,
@@ -98,8 +104,8 @@ def test_discloses_only_declared_messages() -> None:
         he_regression.GateValues,
     }
     laws.discloses_only(plan(epochs=2), data(), {
-        "guest": {*psi_messages, *answers, masked_scores.HostScores, he_regression.FeatureCount, WeightSummary},
-        "host": {*psi_messages, *answers, intersection.Common, he_regression.EncryptedResiduals, masked_scores.MaskKey, FitReport},
+        "guest": {*psi_messages, *answers, masked_scores.HostScores, he_regression.FeatureCount, WeightSummary, SameRows},
+        "host": {*psi_messages, *answers, intersection.Common, he_regression.EncryptedResiduals, masked_scores.MaskKey, FitReport, RowCounts, SplitRows},
         "coordinator": {he_regression.Begin, he_regression.GateTask, he_regression.MaskedGradient},
     })  # fmt: skip
 
@@ -149,7 +155,7 @@ def test_host_views_depend_only_on_randomized_labels(kind: Any) -> None:
     guest, host = trained(y, label_epsilon=0.5)
     assert guest.labels is not None and host.labels is None
     randomized = np.empty_like(y)
-    randomized[guest.alignment.rows.array] = guest.labels.array
+    randomized[guest.alignment.sort_training_first()] = guest.labels.array
     assert 4 < (randomized != y).sum() < ROWS - 4
     np.testing.assert_allclose(host.weights.array, trained(randomized)[1].weights.array, atol=1e-4)
     assert np.abs(host.weights.array - trained(y)[1].weights.array).max() > 1e-2

@@ -42,17 +42,19 @@ from hansa.vertical.linear.mpc_messages import (
 from hansa.vertical.linear.ot_gates import GateTransfers
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
+from hansa.vertical.psi.repeated_rows import RowCounts
+from hansa.vertical.psi.shared_split import SplitRows
 from tests.vertical.linear.he_cases import COLUMNS, TARGETS, central, data, large_data, part_of
 from tests.vertical.linear.mpc_cases import plan, two_party_data
+from tests.vertical.row_parts import divide_rows
 
 
 def test_matches_centralized_gradient_descent(target_noise: list[Any]) -> None:
-    run = hs.simulate(plan("linear", 0.3, batch_size=9, l1=0.6, l2=0.1), data("linear"))
+    run = hs.simulate(plan("linear", 0.3, batch_size=9, l1=0.5, l2=0.1), data("linear"))
     parts = [part_of(run, name) for name in COLUMNS]
     ids = data("linear")["guest"].shard(0).train.ids
-    expected = central("linear", ids[parts[0].alignment.rows.array], 3, 0.3, 0.6, 0.1, noise=target_noise[0])[
-        [0, 4, 1, 2, 3]
-    ]
+    train = ids[divide_rows(parts[0].alignment).training]
+    expected = central("linear", train, len(train) // 9, 0.3, 0.5, 0.1, noise=target_noise[0])[[0, 4, 1, 2, 3]]
     actual = np.concatenate([part.weights.array for part in parts])
     np.testing.assert_allclose(actual, expected, atol=2e-3)
     assert [*np.flatnonzero(actual == 0)] == [*np.flatnonzero(expected == 0)] != []
@@ -62,16 +64,18 @@ def test_matches_centralized_gradient_descent(target_noise: list[Any]) -> None:
 def test_poisson_loss_is_divided_by_the_mean_count(target_noise: list[Any]) -> None:
     run = hs.simulate(plan("poisson", 0.4, batch_size=14, l1=0.05, l2=0.1), data("poisson"))
     parts = [part_of(run, name) for name in COLUMNS]
-    order = data("poisson")["guest"].shard(0).train.ids[parts[0].alignment.rows.array]
-    mean = TARGETS["poisson"][order[:-7]].mean()
-    expected = central("poisson", order, 2, 0.4 / mean, 0.05 * mean, 0.1 * mean, noise=target_noise[0])[[0, 4, 1, 2, 3]]
+    train = data("poisson")["guest"].shard(0).train.ids[divide_rows(parts[0].alignment).training]
+    mean = TARGETS["poisson"][train].mean()
+    batches = len(train) // 14
+    expected = central("poisson", train, batches, 0.4 / mean, 0.05 * mean, 0.1 * mean, noise=target_noise[0])[
+        [0, 4, 1, 2, 3]
+    ]
     np.testing.assert_allclose(np.concatenate([part.weights.array for part in parts]), expected, atol=2e-3)
 
 
 def test_discloses_only_declared_messages() -> None:
     """A dealer that received any masked value could unmask it."""
     peer_messages: set[type[Message]] = {
-        SameRows,
         SavedStates,
         OwnColumns,
         HiddenColumns,
@@ -86,8 +90,17 @@ def test_discloses_only_declared_messages() -> None:
     }
     psi_messages: set[type[Message]] = {intersection.Blinded, intersection.Places}
     received: dict[str, set[type[Message]]] = {
-        "guest": {*peer_messages, *psi_messages, DealtNumbers, masked_scores.HostScores, WeightSummary},
-        "host": {*peer_messages, *psi_messages, DealtNumbers, intersection.Common, masked_scores.MaskKey, FitReport},
+        "guest": {*peer_messages, *psi_messages, DealtNumbers, masked_scores.HostScores, WeightSummary, SameRows},
+        "host": {
+            *peer_messages,
+            *psi_messages,
+            DealtNumbers,
+            intersection.Common,
+            RowCounts,
+            SplitRows,
+            masked_scores.MaskKey,
+            FitReport,
+        },
         "dealer": {DealerTask},
     }
     run = laws.discloses_only(plan("poisson", epochs=2, l1=0.1), data("poisson"), received, record=("guest",))
@@ -152,10 +165,10 @@ def test_mismatched_dealer_randomness_is_rejected() -> None:
 
 def test_too_many_features_are_rejected() -> None:
     """After one step the weights are proportional to X'y, which a host with as many features as rows solves for y."""
-    x, ids = np.random.default_rng(0).normal(size=(30, 23)), np.arange(30)
+    x, ids = np.random.default_rng(0).normal(size=(24, 23)), np.arange(24)
     bank, shop = hs.data.arrays(x[:, :1], (x[:, 0] > 0).astype(int), ids=ids), hs.data.arrays(x[:, 1:], None, ids=ids)
     message = "too many features: with 24 features and 24 aligned training rows"
-    assert message in str(hs.simulate(plan("logistic", None, epochs=1), {"guest": bank, "host": shop}).error)
+    assert message in str(hs.simulate(plan("logistic", None, epochs=1, test=0.0), {"guest": bank, "host": shop}).error)
 
 
 @pytest.mark.slow

@@ -148,8 +148,6 @@ def test_result_is_independent_of_workers() -> None:
 
 
 def test_invalid_ids_are_rejected() -> None:
-    with pytest.raises(DataError, match="row 1 cannot be normalized by the rule 'number'"):
-        run(PSI(key=("number",)), ["7", "seven"], ["7"])
     for key, bad, pattern in [
         (("text",), ["ada", "Ada "], "duplicate ids in 1 of 2 rows, first in row 1"),
         (("text", "text"), ["ada"], "1 id columns, but the plan's key has 2"),

@@ -11,7 +11,9 @@ import hansa as hs
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.learners.boosting import GradientBoosting, Trees
+from hansa.learners.boosting.gradient_boosting import ValidationRows
 from hansa.vertical import GuestTrees, OwnSplits, SecureBoost
+from tests.vertical.row_parts import divide_rows
 
 ROWS = 150
 COLUMNS = {"guest": slice(0, 1), "shop": slice(1, 3), "phone": slice(3, 4)}
@@ -60,8 +62,12 @@ def parts(run: hs.Run) -> tuple[GuestTrees, list[OwnSplits]]:
 
 
 def joined(run: hs.Run, config: GradientBoosting, target: str) -> tuple[Trees, Array]:
-    """Return the plaintext model trained on the joined table, and that table in aligned order."""
+    """Return the plaintext model trained on the joined table, and that table."""
     ids = data(target)["guest"].shard(0).train.ids
-    order = ids[parts(run)[0].own.alignment.rows.array]
-    train, rng = order[: ROWS - round(ROWS * 0.2)], Key.root(0).child("guest/boosting")
-    return replace(config, categorical=(2,)).train(X[train], TARGETS[target][train], rng=rng), X[order]
+    rows = divide_rows(parts(run)[0].own.alignment)
+    train = ids[rows.training]
+    validation = ValidationRows(np.isin(rows.training, rows.validation), len(rows.validation))
+
+    settings = replace(config, categorical=(2,))
+    rng = Key.root(0).child("guest/boosting")
+    return settings.train(X[train], TARGETS[target][train], rng=rng, validation_rows=validation), X

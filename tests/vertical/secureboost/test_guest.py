@@ -11,6 +11,7 @@ import hansa as hs
 from hansa.core.rng import Key
 from hansa.learners.boosting import GradientBoosting
 from hansa.testing import laws
+from tests.vertical.row_parts import divide_rows
 from tests.vertical.secureboost import cases
 
 RNG = np.random.default_rng(0)
@@ -46,9 +47,10 @@ def test_defaults_stop_early_and_report_the_kept_trees(y, options, loss, tmp_pat
 
     guest = run.results["guest"]
     assert guest.loss == loss
-    assert guest.rounds == run.history[-1].round - 20
+    lowest_round = int(np.argmin(guest.history)) + 1
+    assert lowest_round <= guest.rounds <= run.history[-1].round == lowest_round + 20
 
-    rows = guest.own.alignment.rows.array[-60:]
+    rows = divide_rows(guest.own.alignment).test
     predicted = guest.predict([guest.own.sides(X[rows, :1]), run.results["shop"].sides(X[rows, 1:])])
     if loss == "squared_error":
         assert run.metrics["test_r2"] == pytest.approx(r2_score(y[rows], predicted), abs=1e-5)

@@ -14,6 +14,7 @@ import hansa as hs
 from hansa.core.message import Message
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError, MessageError, MissingExtra, QuorumNotReached
+from hansa.learners.boosting.gradient_boosting import ValidationRows
 from hansa.learners.boosting.grower import Growth
 from hansa.simulation.engine.network import FaultPlan, NetworkPartition
 from hansa.testing import FakeParty, laws
@@ -22,12 +23,16 @@ from hansa.vertical import SecureBoost
 from hansa.vertical.engine.checkpoint import SavedStates
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
+from hansa.vertical.psi.repeated_rows import RowCounts
+from hansa.vertical.psi.shared_split import SplitRows
+from hansa.vertical.psi.shared_validation import ValidationMask
 from hansa.vertical.secureboost import messages as tree_messages
 from hansa.vertical.secureboost import protocol as secureboost
 from hansa.vertical.secureboost.common import unpack_leaves
 from hansa.vertical.secureboost.he_histograms import HistogramCipher
 from hansa.vertical.secureboost.host import _grow_host_tree
 from hansa.vertical.secureboost.ot_histograms import FilledBins
+from tests.vertical.row_parts import divide_rows
 from tests.vertical.secureboost.cases import (
     ROWS,
     SCORE,
@@ -90,7 +95,7 @@ def test_discloses_only_declared_messages(monkeypatch: pytest.MonkeyPatch) -> No
         return encrypted(self, secret, grads, step, encrypted_zeros)
 
     monkeypatch.setattr(HistogramCipher, "encrypt_gradients", recorded)
-    psi_messages: set[type[Message]] = {intersection.Blinded, intersection.Places, SameRows, SavedStates}
+    psi_messages: set[type[Message]] = {intersection.Blinded, intersection.Places, SavedStates, ValidationMask}
     requests: set[type[Message]] = {
         tree_messages.Derivatives,
         tree_messages.Trained,
@@ -98,8 +103,8 @@ def test_discloses_only_declared_messages(monkeypatch: pytest.MonkeyPatch) -> No
         tree_messages.HostSplits,
     }
     laws.discloses_only(plan(), data(), {
-        "guest": {*psi_messages, tree_messages.HostColumns, tree_messages.BinSums, tree_messages.Sides},
-        "host": {*psi_messages, *requests, tree_messages.TreeDone, intersection.Common},
+        "guest": {*psi_messages, tree_messages.HostColumns, tree_messages.BinSums, tree_messages.Sides, SameRows},
+        "host": {*psi_messages, *requests, tree_messages.TreeDone, intersection.Common, RowCounts, SplitRows},
     })  # fmt: skip
     # If an encryption of 0 were reused, a host could divide two ciphertexts and detect equal gradients.
     used = {row.tobytes() for row in np.concatenate(zeros)}
@@ -122,8 +127,9 @@ def test_histograms_of_many_trees_reveal_row_bins(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(Growth, "find_splits", recorded)
     run = hs.simulate(plan(replace(SMALL_TREES, rounds=20)), data())
     phone, table = parts(run)[1][1], data()["host"].shard(1).train
-    histograms = np.linalg.lstsq(np.concatenate(equations), np.concatenate(sums), rcond=None)[0][:120].argmax(axis=1)
-    assert (histograms == phone.codes(table.x[phone.alignment.rows.array])[0][:120]).mean() > 0.9
+    fitted = divide_rows(phone.alignment).fitted
+    solution = np.linalg.lstsq(np.concatenate(equations), np.concatenate(sums), rcond=None)[0]
+    assert (solution[: len(fitted)].argmax(axis=1) == phone.codes(table.x[fitted])[0]).mean() > 0.9
 
 
 def test_missing_library_error_names_extra(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -142,9 +148,11 @@ def test_goss_reveals_minority_class() -> None:
     guest_table = hs.data.arrays(X[:, :1], y, ids=np.arange(ROWS), missing="keep")
     tables = data() | {"guest": hs.data.Columns({"guest": guest_table})}
     run = hs.simulate(plan(replace(SMALL_TREES, top_rate=0.15, other_rate=0.1)), tables, record=("shop",))
-    y = y[parts(run)[0].own.alignment.rows.array][:120]
+    y = y[divide_rows(parts(run)[0].own.alignment).fitted]
     first = next(iter(run.view("shop").of(tree_messages.Derivatives)))
-    assert isinstance(first, tree_messages.Derivatives) and len(first.rows.array) == 30
+    assert isinstance(first, tree_messages.Derivatives) and len(first.rows.array) == round(0.15 * len(y)) + round(
+        0.1 * len(y)
+    )
     assert y.sum() == y[first.rows.array].sum() > 0
 
 
@@ -152,10 +160,12 @@ def test_goss_reveals_minority_class() -> None:
 def test_trees_depend_only_on_randomized_labels() -> None:
     run = hs.simulate(plan(label_epsilon=1.0), data())
     guest, _ = parts(run)
-    order = data()["guest"].shard(0).train.ids[guest.own.alignment.rows.array][:120]
+    rows = divide_rows(guest.own.alignment)
+    order = data()["guest"].shard(0).train.ids[rows.training]
     kept_fraction = (guest.labels.array == TARGETS["two classes"][order]).mean()
     assert abs(kept_fraction - math.e / (math.e + 1)) < 0.12  # three standard deviations
-    expected = replace(SMALL_TREES, categorical=(2,)).train(X[order], guest.labels.array)
+    validation = ValidationRows(np.isin(rows.training, rows.validation), len(rows.validation))
+    expected = replace(SMALL_TREES, categorical=(2,)).train(X[order], guest.labels.array, validation_rows=validation)
     assert guest.values.array.tobytes() == np.concatenate([tree.value for tree in expected.trees]).tobytes()
 
 

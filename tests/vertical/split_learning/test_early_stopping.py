@@ -12,9 +12,9 @@ from hansa.simulation.engine.network import FaultPlan
 from hansa.testing import laws
 from hansa.vertical import JointPrediction, SplitLearning
 from hansa.vertical.split_learning.messages import EpochVerdict, Representation
+from tests.vertical.row_parts import divide_rows
 from tests.vertical.split_learning.cases import COLUMNS, data, plan, table
 
-# Of 40 rows, the first 16 of the shared order are fitted, the next 16 validate, and the last 8 test.
 STOPPING = {"epochs": 30, "validation_fraction": 0.5, "patience": 2, "batch_size": 8, "optimizer": Adam(0.2)}
 
 
@@ -34,12 +34,17 @@ def assert_same_parts(run, other):
 
 @pytest.mark.parametrize("settings", [{}, {"secure_sum": True, "pipeline_depth": 1, "evaluate_every": 1}])
 def test_all_parties_keep_the_best_epoch(settings):
-    run = train(**settings)
-    best_epoch = int(np.argmin(list_losses(run))) + 1
+    run = train(data(200), **settings)
+    n_validation = len(divide_rows(run.results["guest"].alignment).validation)
+
+    # An epoch counts as the best if its total log-likelihood is within 1 of the highest so far.
+    losses = np.array(list_losses(run)[:-1])  # the last record repeats the loss of the kept epoch
+    is_near_best = n_validation * (losses - np.minimum.accumulate(losses)) <= 1
+    best_epoch = int(np.flatnonzero(is_near_best)[-1]) + 1
 
     assert {run.results[name].epoch for name in COLUMNS} == {best_epoch + 2}
     assert f"keeps epoch {best_epoch}," in run.history[-1].note
-    assert_same_parts(run, train(**settings, epochs=best_epoch))
+    assert_same_parts(run, train(data(200), **settings, epochs=best_epoch))
 
 
 def test_reported_metrics_are_those_of_the_kept_parts_with_row_weights():
@@ -52,7 +57,7 @@ def test_reported_metrics_are_those_of_the_kept_parts_with_row_weights():
     later = hs.Plan(JointPrediction(), inputs={"model": "run:network"})
     predictions = hs.simulate(later, tables, inputs={"model": run}).raise_if_failed().results["guest"]
     risk = predictions.values.array[np.argsort(predictions.rows.array)]
-    _, validation, test = np.split(run.results["guest"].alignment.rows.array, [40, 80])
+    _, validation, test = divide_rows(run.results["guest"].alignment)
 
     for name, metric, rows in (
         ("validation_loss", log_loss, validation),
@@ -65,12 +70,13 @@ def test_reported_metrics_are_those_of_the_kept_parts_with_row_weights():
 def test_validation_rows_get_no_gradient_and_are_embedded_once_per_epoch():
     run = train(embedding_clip_norm=0.1)
     host = run.results["shop"]
+    fitted, validation, test = divide_rows(host.alignment)
     batches = observed_gradients(run.view("shop"), host)
     embeddings = np.concatenate([message.values.array for message in run.view("guest").of(Representation)])
 
-    assert sorted(np.concatenate([rows for rows, _ in batches])) == list(range(16))
+    assert sorted(np.concatenate([rows for rows, _ in batches])) == list(range(len(fitted)))
     assert len(run.view("shop").of(EpochVerdict)) == host.epoch
-    assert len(embeddings) == 2 * (32 * host.epoch + 8)
+    assert len(embeddings) == 2 * ((len(fitted) + len(validation)) * host.epoch + len(test))
     assert np.linalg.norm(embeddings, axis=1).max() < 0.1001
 
 
@@ -84,12 +90,12 @@ def test_label_dp_covers_the_choice_of_the_epoch(monkeypatch):
     assert list_losses(run) == list_losses(flipped)
 
 
-@pytest.mark.parametrize(("rows", "decay"), [(40, 30 / 500), (1250, 30 / 1000)])
+@pytest.mark.parametrize(("rows", "decay"), [(40, 30 / 500), (1000, 30 / 1000)])
 @pytest.mark.slow
 def test_ridge_is_a_weight_decay_that_shrinks_with_the_rows(rows, decay):
-    settings = {"epochs": 2, "validation_fraction": 0.0, "batch_size": 500}
+    settings = {"epochs": 2, "validation_fraction": 0.0, "batch_size": 500, "test": 0.0}
     run = train(data(rows), **settings, optimizer=SGD(0.3), ridge=30.0)
-    assert_same_parts(run, train(data(rows), **settings, optimizer=SGD(0.3, weight_decay=decay)))
+    assert_same_parts(run, train(data(rows), **settings, optimizer=SGD(0.3, weight_decay=decay), ridge=0.0))
 
 
 def test_all_epochs_run_if_no_row_is_left_for_validation():
@@ -167,7 +173,7 @@ host = {{ shop = "csv:{folder}/shop.csv?ids=id" }}
 )
 def test_default_classifier_beats_a_constant(edges, rows, tmp_path):
     run, y = train_on_files(tmp_path, lambda score: np.digitize(score, edges), rows)
-    test = run.results["guest"].alignment.rows.array[-rows // 5 :]
+    test = divide_rows(run.results["guest"].alignment).test
     shares = np.bincount(y) / rows
 
     assert run.metrics["test_log_loss"] < -np.log(shares[y[test]]).mean()

@@ -27,9 +27,14 @@ from hansa.vertical.engine.checkpoint import SavedStates
 from hansa.vertical.engine.randomized_response import randomize_labels
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
+from hansa.vertical.psi.repeated_rows import RowCounts
+from hansa.vertical.psi.shared_split import SplitRows
+from hansa.vertical.psi.shared_validation import ValidationMask
 from hansa.vertical.split_learning.label_protection import max_norm
+from hansa.vertical.split_learning.messages import EpochVerdict
 from hansa.vertical.split_learning.protocol import Representation, Slopes, shuffle_batches
 from hansa.vertical.split_learning.steps import bottom_gradient, protect_embeddings
+from tests.vertical.row_parts import divide_rows
 from tests.vertical.split_learning.cases import COLUMNS, data, plan, table
 
 
@@ -42,11 +47,13 @@ def part_of(run: hs.Run, name: str) -> NetworkPart:
 @pytest.mark.parametrize(("depth", "secure_sum"), [(0, False), (2, True)])
 def test_matches_centralized_training(depth: int, secure_sum: bool) -> None:
     torch = pytest.importorskip("torch")
-    first = hs.simulate(plan(epochs=1, optimizer=SGD(1e-30), secure_sum=secure_sum), data())
-    run = hs.simulate(plan(optimizer=SGD(0.3, momentum=0.5), pipeline_depth=depth, secure_sum=secure_sum), data())
+    # The oracle is plain SGD, without a penalty, a compression of outliers or the average that early stopping keeps.
+    plain = {"ridge": 0.0, "compress_outliers": False, "validation_fraction": 0.0, "secure_sum": secure_sum}
+    first = hs.simulate(plan(epochs=1, optimizer=SGD(1e-30), **plain), data())
+    run = hs.simulate(plan(optimizer=SGD(0.3, momentum=0.5), pipeline_depth=depth, **plain), data())
     x, y = table(40)
     part = part_of(run, "guest")
-    order = data()["guest"].shard(0).train.ids[part.alignment.rows.array][:32]
+    order = data()["guest"].shard(0).train.ids[divide_rows(part.alignment).training]
     x, y = (x[order] - x[order].mean(0)) / x[order].std(0), torch.from_numpy(y[order])
 
     def network(weights: list[Any], x: Any) -> Any:
@@ -87,15 +94,16 @@ def test_matches_centralized_training(depth: int, secure_sum: bool) -> None:
 
 
 def test_discloses_only_declared_messages() -> None:
-    psi_messages: set[type[Message]] = {intersection.Blinded, intersection.Places, SameRows, SavedStates}
+    psi_messages: set[type[Message]] = {intersection.Blinded, intersection.Places, SavedStates, ValidationMask}
+    to_hosts = {*psi_messages, intersection.Common, RowCounts, SplitRows, Slopes, EpochVerdict}
     declared: dict[str, set[type[Message]]] = {
-        "guest": {*psi_messages, Representation},
-        "host": {*psi_messages, intersection.Common, Slopes},
+        "guest": {*psi_messages, SameRows, Representation},
+        "host": to_hosts,
     }
     laws.discloses_only(plan(), data(), declared)
     summed: dict[str, set[type[Message]]] = {
-        "guest": {*psi_messages, masked_scores.HostScores},
-        "host": {*psi_messages, intersection.Common, Slopes, masked_scores.MaskKey},
+        "guest": {*psi_messages, SameRows, masked_scores.HostScores},
+        "host": {*to_hosts, masked_scores.MaskKey},
     }
     laws.discloses_only(plan(secure_sum=True), data(), summed)
 
@@ -107,8 +115,7 @@ def test_later_inference_matches_test_accuracy(secure_sum: bool) -> None:
     run = hs.simulate(later, data(labelled=False), inputs={"model": trained}).raise_if_failed()
     actual, part = run.results["guest"], part_of(trained, "guest")
     assert isinstance(actual, Predictions)
-    indices = {row: index for index, row in enumerate(part.alignment.rows.array.tolist())}
-    held_out = [index for index, row in enumerate(actual.rows.array.tolist()) if indices[row] >= 32]
+    held_out = np.isin(actual.rows.array, divide_rows(part.alignment).test)
     y = data()["guest"].shard(0).train.y[actual.rows.array]
     right = (actual.values.array > 0.5) == y
     assert right[held_out].mean() == pytest.approx(trained.metrics["test_accuracy"])
@@ -198,7 +205,7 @@ def leak_auc(activation: Literal["relu", "tanh"] = "tanh", **settings: Any) -> t
     """Return the last epoch's leak AUC of the norm and direction attacks: 1 is perfect, 0.5 is random guessing."""
     run = hs.simulate(plan(activation, epochs=EPOCHS, batch_size=100, **settings), data(1000), record=("shop",))
     part, aucs = part_of(run, "guest"), []
-    y = data(1000)["guest"].shard(0).train.y[part.alignment.rows.array]
+    y = data(1000)["guest"].shard(0).train.y[divide_rows(part.alignment).fitted]
     for batch, grads in observed_gradients(run.view("shop"), part_of(run, "shop")):
         positive = int(np.flatnonzero(y[batch])[0])
         others = np.delete(np.arange(len(batch)), positive)
@@ -226,9 +233,10 @@ def test_default_defence_resists_the_unsigned_direction_attack() -> None:
 
     def attack(protocol: SplitLearning) -> float:
         run = hs.simulate(hs.Plan(protocol), tables, record=("host",))
-        host, scores = part_of(run, "host"), np.zeros(1438)
-        y = labels[host.alignment.rows.array][: len(scores)]
-        for epoch in range(1, protocol.epochs + 1):
+        host = part_of(run, "host")
+        y = labels[divide_rows(host.alignment).fitted]
+        scores = np.zeros(len(y))
+        for epoch in range(1, host.epoch + 1):
             rows, grads = map(
                 np.concatenate, zip(*observed_gradients(run.view("host"), host, epoch=epoch), strict=True)
             )

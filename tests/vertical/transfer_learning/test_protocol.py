@@ -16,14 +16,17 @@ from hansa.errors import ConfigError, DataError, MessageError, QuorumNotReached
 from hansa.learners import GradientBoosting
 from hansa.simulation.engine.party import SimulatedParty
 from hansa.testing import laws
-from hansa.testing.interception import attempted_anew, tampered
+from hansa.testing.interception import tampered
 from hansa.vertical import SecureBoost, SplitLearning, TransferPart, VerticalRegression
 from hansa.vertical.engine.checkpoint import SavedStates
 from hansa.vertical.linear.he_gradients import TERM_FRAC_BITS
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
+from hansa.vertical.psi.repeated_rows import RowCounts
+from hansa.vertical.psi.shared_split import SplitRows
 from hansa.vertical.transfer_learning import estimator, messages
 from hansa.vertical.transfer_learning.he_matmul import EncryptedMatmul
+from tests.vertical.row_parts import divide_rows
 from tests.vertical.transfer_learning.cases import GUEST_END, HOST_START, RNG, X, Y, plan, tables
 
 
@@ -115,20 +118,24 @@ def test_malicious_party_gets_a_decryption_oracle():
 
 
 def test_discloses_only_declared_messages():
-    both = {SameRows, SavedStates, intersection.ListSize, intersection.Blinded, intersection.Places}
+    both = {SavedStates, intersection.ListSize, intersection.Blinded, intersection.Places}
     to_guest = {messages.HostOutline, messages.SharedColumns, messages.HiddenSums, messages.HostScores}
     to_host = {messages.GuestOutline, messages.SharedModel, messages.EncryptedRepresentations, messages.DecryptedSums}
-    received = {"guest": both | to_guest, "host": both | to_host | {intersection.Common}}
+    received = {
+        "guest": both | to_guest | {SameRows},
+        "host": both | to_host | {intersection.Common, RowCounts, SplitRows},
+    }
     laws.discloses_only(plan(), tables_by_role(), received)
 
 
-@pytest.mark.parametrize(("labels", "expected"), [(None, 2 * 5), (Y[HOST_START:], 5)])
-def test_a_wide_host_gets_one_equation_for_four_rows(labels, expected):
-    """There are 20 aligned training rows. A host with labels gets the equations of the predictions only."""
+@pytest.mark.parametrize(("labels", "n_targets"), [(None, 2), (Y[HOST_START:], 1)])
+def test_a_wide_host_gets_one_equation_for_four_rows(labels, n_targets):
+    """A host with labels gets the equations of the predictions only."""
     wide = hs.data.arrays(RNG.normal(size=(45, 30)), labels, ids=np.arange(HOST_START, 70))
     run = hs.simulate(plan(), tables() | {"host": wide}, record=("host",)).raise_if_failed()
     (statistics,) = (message for message in run.view("host").of(messages.DecryptedSums) if message.round == 2)
-    assert len(statistics.values.array) == expected
+    n_rows = len(divide_rows(run.results["host"].alignment).training)
+    assert len(statistics.values.array) == n_targets * (n_rows // 4)
 
 
 def test_guest_decrypts_no_more_sums_than_agreed():
@@ -161,12 +168,10 @@ def test_small_overlap_or_real_targets_fail_the_run(data, kind, error):
     assert isinstance(run.error, kind) and error in f"{run.error} {[failure.error for failure in run.failures]}"
 
 
-@pytest.mark.parametrize(
-    "setting", [{"epochs": 3}, {"width": 2}, {"alignment_loss_weight": 0.5}, {"optimizer": hs.SGD(0.1)}]
-)
-def test_settings_of_the_former_network_say_that_they_have_no_effect(setting):
-    with pytest.warns(UserWarning, match=f"{next(iter(setting))}.* has no effect"):
-        hs.simulate(plan(**setting), tables()).raise_if_failed()
+@pytest.mark.parametrize("setting", ["epochs = 3", "width = 2", "alignment = 0.5", 'optimizer = "sgd"'])
+def test_a_plan_may_still_state_the_settings_of_a_network(setting):
+    text = '[protocol]\nname = "transfer_learning"\n'
+    assert hs.plan.parse(text + setting, {})[0].digest == hs.plan.parse(text, {})[0].digest
 
 
 def make_network(part, **fields):
@@ -183,13 +188,6 @@ def test_a_stored_network_still_predicts():
     hidden = np.tanh(((X[:, 2:] - part.center.array) / part.scale.array).sum(axis=1) + 1)
     np.testing.assert_allclose(network.predict(X[:, 2:]), 1 / (1 + np.exp(-2 * hidden)))
     assert list(network.table()) == ["row", "probability"] and network.to_model() is None
-
-
-def test_an_unfinished_network_starts_over():
-    fresh = hs.simulate(plan(), tables()).raise_if_failed()
-    states = {name: make_network(part) for name, part in fresh.results.items()}
-    resumed = hs.simulate(hs.Plan(attempted_anew(plan().protocol, states)), tables()).raise_if_failed()
-    np.testing.assert_allclose(resumed.results["host"].scores.array, fresh.results["host"].scores.array, atol=1e-3)
 
 
 @pytest.mark.slow(except_for=["SplitLearning"])

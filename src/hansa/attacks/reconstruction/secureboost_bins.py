@@ -27,7 +27,7 @@ def observed_histograms(guest: View, host: View) -> tuple[Array, Array]:
     """Return the guest's equations about a host's bins.
 
     They are the rows of each leaf, bool of shape (leaves, rows), and its row counts, shape (leaves, features, bins).
-    Rows are in the aligned order.
+    Rows are in the order of :meth:`~hansa.vertical.Alignment.sort_training_first`.
 
     Args:
         guest: the guest's view, recorded during training.

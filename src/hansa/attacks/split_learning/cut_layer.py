@@ -22,7 +22,7 @@ from hansa.vertical.split_learning.protocol import NetworkPart
 def observed_gradients(view: View, part: NetworkPart, *, epoch: int | None = None) -> list[tuple[Array, Array]]:
     """Return an epoch's batches as a host saw them: row indices, shape (n,), and gradients, shape (n, width).
 
-    Indices refer to the aligned row order, as in :attr:`Alignment.rows <hansa.vertical.Alignment.rows>`.
+    Indices refer to the rows in the order of :meth:`~hansa.vertical.Alignment.sort_training_first`.
 
     Args:
         view: the host's view, recorded during training.
