@@ -27,14 +27,14 @@ def draw(size, seed=0):
     return people.assign(bill=people.bill.mask(rng.random(size) < 0.05))
 
 
-def train(bank, telecom, target, edition="0.8"):
-    """Rehearse the starter's plan, with a dealer, which gives the same model sooner."""
+def train(bank, telecom, target, omitted=()):
+    """Rehearse the starter's plan without the ``omitted`` keys, and with a dealer, which gives the same model sooner."""
     bank.to_csv("bank.csv", columns=["customer", "income", target], index=False)
     telecom.to_csv("telecom.csv", columns=["customer", "bill", "tariff"], index=False)
     hansa("init", "--data", "bank.csv", "telecom.csv", "--target", target)
 
     with open("plan.toml") as file:
-        lines = [line.replace('"0.8"', f'"{edition}"') for line in file if not line.startswith("encryption")]
+        lines = [line for line in file if not line.startswith(("encryption", *omitted))]
     with open("plan.toml", "w") as file:
         file.writelines(lines)
     return hs.simulate(hs.Plan.load("plan.toml"), folder="run", baselines=True, progress=False).raise_if_failed()
@@ -51,9 +51,9 @@ def _in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def test_scorecard_equals_scikit_learn_on_the_same_steps():
+def test_additive_model_equals_scikit_learn_on_the_same_steps():
     known, new = draw(1500), draw(1500, seed=1)
-    run = train(known, pd.concat([known, new]), "defaulted", edition="0.7")  # it neither shapes nor rounds
+    run = train(known, pd.concat([known, new]), "defaulted", omitted=["scorecard"])  # a card shapes and rounds
     scores = predict(new)
 
     cuts = {
@@ -73,6 +73,12 @@ def test_scorecard_equals_scikit_learn_on_the_same_steps():
     linear = LogisticRegression().fit(training[["income", "bill"]].fillna(0), training.defaulted == "bad")
     linear_auc = roc_auc_score(new.defaulted == "bad", linear.decision_function(new[["income", "bill"]].fillna(0)))
     assert roc_auc_score(new.defaulted == "bad", scores.prediction_bad) > linear_auc + 0.05
+
+
+def test_the_starters_scorecard_gives_points_and_reasons():
+    known, new = draw(1500), draw(1500, seed=1)
+    train(known, pd.concat([known, new]), "defaulted")
+    scores = predict(new)
 
     good_odds = (1 - scores.prediction_bad) / scores.prediction_bad
     np.testing.assert_allclose(scores.points, 600 + 20 * np.log2(good_odds / 50), atol=1e-6)

@@ -50,11 +50,11 @@ from tests.vertical.row_parts import divide_rows
 
 
 def test_matches_centralized_gradient_descent(target_noise: list[Any]) -> None:
-    run = hs.simulate(plan("linear", 0.3, batch_size=9, l1=0.5, l2=0.1), data("linear"))
+    run = hs.simulate(plan("linear", 0.3, batch_size=9, l1=0.55, l2=0.1), data("linear"))
     parts = [part_of(run, name) for name in COLUMNS]
     ids = data("linear")["guest"].shard(0).train.ids
     train = ids[divide_rows(parts[0].alignment).training]
-    expected = central("linear", train, len(train) // 9, 0.3, 0.5, 0.1, noise=target_noise[0])[[0, 4, 1, 2, 3]]
+    expected = central("linear", train, len(train) // 9, 0.3, 0.55, 0.1, noise=target_noise[0])[[0, 4, 1, 2, 3]]
     actual = np.concatenate([part.weights.array for part in parts])
     np.testing.assert_allclose(actual, expected, atol=2e-3)
     assert [*np.flatnonzero(actual == 0)] == [*np.flatnonzero(expected == 0)] != []

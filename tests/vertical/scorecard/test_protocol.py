@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from functools import cache
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
@@ -15,6 +16,7 @@ from hansa.core.message import decode, encode
 from hansa.core.protocol.role import list_result_messages
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError
+from hansa.simulation import inputs as run_inputs
 from hansa.testing import laws
 from hansa.testing.interception import tampered
 from hansa.vertical import (
@@ -115,9 +117,11 @@ def look_up(rows, column="points", run=None):
 
 
 def list_reasons(rows, sharing):
-    points, best = look_up(rows)
-    shortfalls = best - points
+    averages = look_up(HISTORY[:TRAINING_ROWS])[0].mean()
+    return name_largest(averages - look_up(rows)[0], sharing)
 
+
+def name_largest(shortfalls, sharing=()):
     named = shortfalls[COLUMNS["guest"]].copy()
     for host in sharing:
         named = named.join(shortfalls[COLUMNS[host]].add_prefix(f"{host}: "))
@@ -141,13 +145,20 @@ def compute_index(expected, actual):
     return (actual - expected) @ np.log(actual / expected)
 
 
+def scale_odds(risk):
+    return 500 + 40 * np.log2((1 - risk) / risk / 20)
+
+
 def test_points_add_up_to_the_scaled_odds_of_the_regression():
     plain = simulate(JointPrediction(), load(NEW), model=get_model()).raise_if_failed().results["guest"].to_pandas()
     scored = simulate(JointPrediction(), load(NEW), model=get_card()).raise_if_failed().results["guest"].to_pandas()
 
-    np.testing.assert_allclose(scored.prediction, plain.prediction)
-    np.testing.assert_allclose(scored.points, 500 + 40 * np.log2((1 - plain.prediction) / plain.prediction / 20))
-    np.testing.assert_allclose(scored.points, look_up(NEW)[0].sum(axis=1, skipna=False), atol=1e-6)
+    assert scored.points.dtype == np.int64
+    assert scored.points.tolist() == look_up(NEW)[0].sum(axis=1, skipna=False).tolist()
+    np.testing.assert_allclose(scored.points, scale_odds(scored.prediction))
+
+    # Rounding moves each of five features by up to half a point, and the constant makes up for their average.
+    np.testing.assert_allclose(scored.points, scale_odds(plain.prediction), atol=4)
 
 
 @pytest.mark.parametrize("sharing", [(), ("bureau",), ("shop", "bureau")], ids=str)
@@ -284,21 +295,30 @@ def test_good_rows_score_high_whatever_the_classes_are_called():
     np.testing.assert_allclose(frame.points, look_up(NEW)[0].sum(axis=1), atol=1.0)
 
 
-def test_the_new_edition_has_whole_points_and_reasons_from_the_average():
-    plan = hs.Plan(Scorecard(points=500, odds=20, pdo=40), inputs={"model": "run:model"}, defaults="0.8")
-    card = hs.simulate(plan, load_history(), inputs={"model": get_model()}, record=("guest",)).raise_if_failed()
-    frame = simulate(JointPrediction(), load(NEW), model=card).raise_if_failed().results["guest"].to_pandas()
+def test_a_stored_card_keeps_its_unrounded_points_and_its_reasons_from_the_best_bins():
+    parts = {
+        party: msgspec.structs.replace(card, model=get_model().results[party], reasons_from="best", woe=None)
+        for party, card in get_card().results.items()
+    }
+    points, best = look_up(NEW, run=SimpleNamespace(results=parts))
+    joint = msgspec.structs.replace(
+        parts["guest"].joint, best_host_points=best[COLUMNS["bureau"] + COLUMNS["shop"]].sum()
+    )
+    parts["guest"] = msgspec.structs.replace(parts["guest"], joint=joint)
 
-    points, _ = look_up(NEW, run=card)
-    assert frame.points.dtype == np.int64 and frame.points.tolist() == points.sum(axis=1).tolist()
-    np.testing.assert_allclose(frame.points, 500 + 40 * np.log2((1 - frame.prediction) / frame.prediction / 20))
-    np.testing.assert_allclose(frame.points, look_up(NEW)[0].sum(axis=1), atol=4)
-    pd.testing.assert_frame_equal(look_up(NEW, "woe", card)[0], look_up(NEW, "woe")[0])
+    plain, scored = (
+        simulate(JointPrediction(), load(NEW), model=model).raise_if_failed().results["guest"].to_pandas()
+        for model in (get_model(), run_inputs.SavedStates(parts))
+    )
+    np.testing.assert_allclose(scored.points, scale_odds(plain.prediction))
+    assert read_reasons(scored) == name_largest(best - points)
 
-    shortfalls = look_up(HISTORY[:TRAINING_ROWS], run=card)[0].mean() - points
-    named = shortfalls[COLUMNS["guest"]].copy()
-    named["bureau + shop"] = shortfalls[COLUMNS["bureau"] + COLUMNS["shop"]].sum(axis=1)
-    assert read_reasons(frame) == [row[row > 0].nlargest(4).index.tolist() for _, row in named.iterrows()]
+
+def test_a_card_keeps_the_weights_of_evidence_and_its_hosts_send_only_whole_points():
+    card = simulate(Scorecard(), load_history(), record=("guest",), model=get_model()).raise_if_failed()
+    for party, part in get_model().results.items():
+        woe = np.concatenate([feature.woe.array for feature in part.trained_on.bins])
+        np.testing.assert_array_equal(card.results[party].to_pandas().woe, woe)
 
     sent = [message.scores.array for message in card.view("guest").of(HostScores) if message.scores.shape == (500,)]
     assert len(sent) == 2 and not (sum(sent) % 2**32).any()

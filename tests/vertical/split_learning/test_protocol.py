@@ -18,6 +18,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError, DataError, QuorumNotReached
 from hansa.learners import MLP, SGD
 from hansa.learners.metrics import roc_auc
+from hansa.simulation import inputs as run_inputs
 from hansa.simulation.engine.network import Device, Devices, FaultPlan, NetworkPartition
 from hansa.testing import LeastSquares, laws
 from hansa.testing.interception import tampered
@@ -91,6 +92,21 @@ def test_matches_centralized_training(depth: int, secure_sum: bool) -> None:
         assert params is not None
         for value, weight in zip(params.tensors().values(), other, strict=True):
             np.testing.assert_allclose(value, weight.numpy(), atol=1e-4)
+
+
+def test_a_stored_part_that_omits_its_defaults_keeps_its_network() -> None:
+    protocol = SplitLearning(epochs=1, bottom=MLP(hidden=(16,), loss="mse"), embedding_dim=3, validation_fraction=0.0)
+    trained = hs.simulate(hs.Plan(protocol), data()).raise_if_failed()
+    assert part_of(trained, "shop").network == trained.plan.protocol
+
+    settings = '{"name": "split_network", "epochs": 1, "width": 3, "compress_outliers": true, "prefer_larger": true}'
+    stored = {name: msgspec.structs.replace(part, settings=settings) for name, part in trained.results.items()}
+    later = hs.Plan(JointPrediction(), inputs={"model": "run:network"})
+    expected, actual = (
+        hs.simulate(later, data(labelled=False), inputs={"model": model}).raise_if_failed().results["guest"]
+        for model in (trained, run_inputs.SavedStates(stored))
+    )
+    np.testing.assert_array_equal(actual.values.array, expected.values.array)
 
 
 def test_discloses_only_declared_messages() -> None:
