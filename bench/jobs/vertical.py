@@ -26,7 +26,6 @@ _MIN_AUC: Final = 0.6
 _SAMPLE_INTERVAL: Final = 0.5
 """The seconds between samples of the memory, which take their time from the nodes' cores."""
 _TREES_PLAN: Final = """\
-defaults = "{edition}"
 name = "credit"
 
 [protocol]
@@ -34,14 +33,13 @@ name = "secureboost"
 trees = {{ rounds = {trees}{shape} }}
 """
 _SCORECARD_PLAN: Final = """\
-defaults = "{edition}"
 name = "credit"
 
 [protocol]
 name = "mpc_regression"
 encryption = "112-bit"
 bands = 8
-scorecard = {{ points = 600, odds = 50, pdo = 20, bad_class = "yes" }}
+scorecard = { points = 600, odds = 50, pdo = 20, bad_class = "yes" }
 """
 _SCORECARD_COLUMNS: Final = 20
 _FORMER_SHAPE: Final = ", max_depth = 6, max_bins = 64, validation_fraction = 0.0"
@@ -63,9 +61,9 @@ def measure_against_release(size: Size) -> Iterator[Figure]:
     """
     table = pd.read_csv(find_data("ordinary-tables", "credit-data.csv.gz")).sample(frac=1, random_state=0)
     trees = size.of(8, 3)
-    former_plan = _TREES_PLAN.format(edition="0.5", trees=trees, shape="")
-    plan = _TREES_PLAN.format(edition="0.8", trees=trees, shape="")
-    plan_of_same_trees = _TREES_PLAN.format(edition="0.8", trees=trees, shape=_FORMER_SHAPE)
+    plan = _TREES_PLAN.format(trees=trees, shape="")
+    plan_of_same_trees = _TREES_PLAN.format(trees=trees, shape=_FORMER_SHAPE)
+    former_plan = f'defaults = "0.5"\n{plan}'  # an earlier release needs this line for its best defaults
 
     release = _find_release("0.5.0")
     for rows in (2000,) if size.quick else (2000, 4000):
@@ -81,7 +79,7 @@ def measure_against_release(size: Size) -> Iterator[Figure]:
 def measure_trees(size: Size) -> Iterator[Figure]:
     """Measure PSI and ten trees on 100,000 shared rows, against 10,000."""
     table = _generate_table(size.of(100_000, 5000))
-    plans = [_TREES_PLAN.format(edition="0.8", trees=size.of(10, 3), shape="")]
+    plans = [_TREES_PLAN.format(trees=size.of(10, 3), shape="")]
     (small,) = _run_jobs(CURRENT, table[: len(table) // 10], "ill", plans)
     (large,) = _run_jobs(CURRENT, table, "ill", plans)
 
@@ -101,8 +99,8 @@ def measure_scorecard(size: Size) -> Iterator[Figure]:
     """
     table = _generate_table(size.of(100_000, 3000))
     table = table[[*table.columns.drop("ill")[: size.of(_SCORECARD_COLUMNS, 4)], "ill"]]
-    (former,) = _run_jobs(_find_release("0.7.0"), table, "ill", [_SCORECARD_PLAN.format(edition="0.7")])
-    (current,) = _run_jobs(CURRENT, table, "ill", [_SCORECARD_PLAN.format(edition="0.8")])
+    (former,) = _run_jobs(_find_release("0.7.0"), table, "ill", [f'defaults = "0.7"\n{_SCORECARD_PLAN}'])
+    (current,) = _run_jobs(CURRENT, table, "ill", [_SCORECARD_PLAN])
 
     baseline = "Hansa 0.7.0"
     yield Figure("jobs/scorecard", current.seconds, "s", baseline, former.seconds)

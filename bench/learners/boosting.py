@@ -55,7 +55,7 @@ def measure_plaintext(size: Size) -> Figures:
         raise Unavailable("scikit-learn is not installed") from error
 
     x, y = make_table(size.of(ROWS, 200))
-    ours = hs.learners.GradientBoosting(rounds=20, max_leaves=31, max_depth=30, max_bins=256)
+    ours = hs.learners.GradientBoosting(rounds=20, max_leaves=31, max_depth=30, max_bins=256, validation_fraction=0.0)
     theirs = HistGradientBoostingClassifier(max_iter=20, early_stopping=False)
     seconds = time_interleaved({"ours": lambda: ours.train(x, y), "theirs": lambda: theirs.fit(x, y)}, size.of(5, 1))
 
@@ -206,7 +206,7 @@ def _measure_tree(x: Array, y: Array, size: Size) -> Figure:
     parties = {"guest": hs.data.arrays(x[:, :half], y, ids=ids), "host": hs.data.arrays(x[:, half:], None, ids=ids)}
     aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties).raise_if_failed()
 
-    joined = hs.learners.GradientBoosting(rounds=1, max_depth=5, max_bins=BINS)
+    joined = hs.learners.GradientBoosting(rounds=1, max_depth=5, max_bins=BINS, validation_fraction=0.0)
     seconds = list[float]()
 
     def time_plaintext_tree() -> None:

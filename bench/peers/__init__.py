@@ -175,7 +175,7 @@ def measure_xgboost(size: Size) -> Iterator[Figure]:
     """
     python = ensure_environment(XGBOOST)
     table = vertical.read_features("default_credit", size.of(30_000, 300))
-    few = GradientBoosting(size.of(4, 3), 0.3, 3, max_bins=32)
+    few = GradientBoosting(size.of(4, 3), 0.3, 3, max_bins=32, validation_fraction=0.0)  # XGBoost trains on all rows
     many = replace(few, rounds=size.of(10, 3))
     three = replace(few, rounds=3)
     guest, y = boosting.make_table(size.of(10_000, 300))

@@ -8,6 +8,7 @@ membership to rank the other rows; its baseline is trees on the host's own featu
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
@@ -21,7 +22,7 @@ from hansa.learners.metrics import roc_auc
 from hansa.vertical import GuestTrees, SecureBoost
 from hansa.vertical.secureboost.messages import HostSplits, Leaves
 
-TREES: Final = GradientBoosting(rounds=30, max_depth=3, learning_rate=0.3, max_bins=32)
+TREES: Final = GradientBoosting(rounds=30, max_depth=3, learning_rate=0.3, max_bins=32, validation_fraction=0.0)
 KNOWN: Final = 300
 DEFENCES: Final[Mapping[str, float | None]] = {"": None, "/label_epsilon-3": 3.0, "/label_epsilon-1": 1.0}
 
@@ -33,14 +34,14 @@ def measure(size: Size) -> Figures:
         Unavailable: the data or scikit-learn are not there.
     """
     data = read_tables(max_rows=2000 if size.quick else None)
-    trees = GradientBoosting(size.of(TREES.rounds, 2), TREES.learning_rate, TREES.max_depth, max_bins=TREES.max_bins)
+    trees = replace(TREES, rounds=size.of(TREES.rounds, 2))
 
     # A toy key suffices: the key length does not affect the trees.
     plans = {
         name: hs.Plan(SecureBoost(trees=trees, label_epsilon=epsilon, security_level="toy"))
         for name, epsilon in DEFENCES.items()
     }
-    plans["/edition"] = hs.Plan(SecureBoost(security_level="toy"), defaults="0.8")
+    plans["/defaults"] = hs.Plan(SecureBoost(security_level="toy"))
 
     figures = Figures()
     for name, plan in list(plans.items())[: size.of(len(plans), 1)]:
@@ -59,15 +60,17 @@ def train_and_attack(data: Mapping[str, Any], plan: hs.Plan) -> tuple[float, flo
     run = hs.simulate(plan, data, record=("host",)).raise_if_failed()
     part = run.results["guest"]
     assert isinstance(part, GuestTrees)
-    rows = part.own.alignment.rows.array
+    rows = part.own.alignment.sort_training_first()
     x = data["guest"].x[rows]
     y = data["guest"].y[rows]
     train = len(part.labels.array)
     guest_auc = roc_auc(y[train:], learner.train(x[:train], y[:train]).predict(x[train:]))
-    host_x = data["host"].x[run.results["host"].alignment.rows.array][:train]
+    host_x = data["host"].x[run.results["host"].alignment.sort_training_first()][:train]
     known = np.arange(KNOWN)
     others = np.arange(KNOWN, train)
-    host_model = GradientBoosting(rounds=20, max_depth=2, min_samples_leaf=10).train(host_x[known], y[known])
+    host_model = GradientBoosting(rounds=20, max_depth=2, min_samples_leaf=10, validation_fraction=0.0).train(
+        host_x[known], y[known]
+    )
 
     return (
         roc_auc(y[train:], part.scores.array[train:, 0]),  # with label_epsilon, the run scores randomized labels

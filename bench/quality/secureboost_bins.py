@@ -27,7 +27,7 @@ def measure(size: Size) -> Figures:
     """
     tables = read_tables()
     figures = Figures()
-    trees = GradientBoosting(rounds=size.of(30, 2))
+    trees = GradientBoosting(rounds=size.of(30, 2), max_depth=6, max_bins=64, validation_fraction=0.0)
     bank = tables["guest"]
     company = tables["host"]
     assert isinstance(bank, Dataset) and isinstance(company, Dataset)
@@ -44,7 +44,7 @@ def measure(size: Size) -> Figures:
         "": hs.Plan(SecureBoost(trees=trees)),
         "/bin_noise-0.25": hs.Plan(SecureBoost(trees=trees, bin_noise=0.25)),
         "/bin_noise-0.5": hs.Plan(SecureBoost(trees=trees, bin_noise=0.5)),
-        "/edition": hs.Plan(SecureBoost(), defaults="0.8"),
+        "/defaults": hs.Plan(SecureBoost()),
     }
     for suffix, plan in list(plans.items())[: size.of(len(plans), 1)]:
         run = hs.simulate(plan, data, record=("guest", "host")).raise_if_failed()
@@ -52,7 +52,7 @@ def measure(size: Size) -> Figures:
         host = run.results["host"]
         assert isinstance(guest, GuestTrees) and isinstance(host, OwnSplits)
         estimate = bin_reconstruction_attack(*observed_histograms(run.view("guest"), run.view("host")))
-        rows = host.alignment.rows.array[: estimate.shape[1]]
+        rows = host.alignment.sort_training_first()[: estimate.shape[1]]
         true = host.codes(host_x[rows])
         guess = float(np.mean([np.bincount(column).max() for column in true])) / len(rows)
         auc = roc_auc(bank.y[new], guest.predict([guest.own.sides(bank.x[new]), host.sides(host_x[new])]))

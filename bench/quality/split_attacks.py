@@ -17,7 +17,7 @@ import numpy as np
 
 import hansa as hs
 from bench.figure import Figure, Figures, Size
-from bench.quality.split_learning import KNOWN, attack_gradients, score_true_labels, train_guest_only
+from bench.quality.split_learning import KNOWN, SMALL_NETWORK, attack_gradients, score_true_labels, train_guest_only
 from hansa.attacks import (
     fit_few_shot_scores,
     model_completion_attack,
@@ -27,7 +27,6 @@ from hansa.attacks import (
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
-from hansa.learners import MLP
 from hansa.learners.metrics import roc_auc
 from hansa.vertical import NetworkPart, SplitLearning
 
@@ -81,14 +80,13 @@ def digits(max_rows: int | None = None) -> tuple[dict[str, FederatedData], dict[
 def train_and_attack(epochs: int = EPOCHS, seed: int = 0, **settings: Any) -> tuple[Scores, Scores]:
     """Train with a defence, and return the attacks' scores and the baselines from each party's own features."""
     data, strips, labels = digits()
-    top = MLP(hidden=(16,), metrics=("roc_auc",))
-    protocol = SplitLearning(epochs=epochs, top=top, **settings)
+    protocol = SplitLearning(epochs=epochs, **SMALL_NETWORK, **settings)
     run = hs.simulate(hs.Plan(protocol), data, record=("guest", "first"), seed=seed).raise_if_failed()
     guest = run.results["guest"]
     host = run.results["first"]
     assert isinstance(guest, NetworkPart) and isinstance(host, NetworkPart)
     embeddings = observed_representations(run.view("guest"), guest)
-    order = host.alignment.rows.array
+    order = host.alignment.sort_training_first()
     key = Key.root(0)
     y = labels[order]
     x = strips["first"][order]

@@ -28,12 +28,20 @@ from hansa.data import Dataset, FederatedData
 from hansa.learners import MLP
 from hansa.learners.metrics import roc_auc, values
 from hansa.vertical import JointPrediction, NetworkPart, Predictions, SplitLearning
-from hansa.vertical.engine.aligned_rows import count_train_rows
 from hansa.vertical.split_learning.batches import count_fitted_rows
 
 EPOCHS = 5
 BATCH = 256
 KNOWN = 100
+SMALL_NETWORK: Final[Mapping[str, Any]] = {
+    "bottom": MLP(hidden=(16,), loss="mse"),
+    "top": MLP(hidden=(16,), metrics=("roc_auc",)),
+    "optimizer": hs.Adam(0.01),
+    "ridge": 0.0,
+    "compress_outliers": False,
+    "validation_fraction": 0.0,
+}
+"""The settings under which a split network trains as the guest's own one of :func:`train_guest_only` does."""
 DEFENCES: Final[Mapping[str, Mapping[str, Any]]] = {
     "max_norm": {},
     "marvell-0.7": {"label_defense": "marvell", "label_auc": 0.7},
@@ -68,23 +76,23 @@ def measure(size: Size) -> Figures:
         figures.append(Figure(f"quality/split_learning{suffix}/leak", leak, "AUC", "chance", 0.5))
 
     if not size.quick:
-        auc, leak = attack_edition(data)
-        figures.append(Figure("quality/split_learning/edition", auc, "AUC", "guest's features only", guest_auc))
-        figures.append(Figure("quality/split_learning/edition/leak", leak, "AUC", "chance", 0.5))
+        auc, leak = attack_defaults(data)
+        figures.append(Figure("quality/split_learning/defaults", auc, "AUC", "guest's features only", guest_auc))
+        figures.append(Figure("quality/split_learning/defaults/leak", leak, "AUC", "chance", 0.5))
 
     return figures
 
 
-def attack_edition(data: Mapping[str, Any]) -> tuple[float, float]:
-    """Train with the defaults of a new plan, and return the test AUC and the strongest label attack's AUC."""
-    plan = hs.Plan(SplitLearning(), defaults="0.8")
+def attack_defaults(data: Mapping[str, Any]) -> tuple[float, float]:
+    """Train with the defaults, and return the test AUC and the strongest label attack's AUC."""
+    plan = hs.Plan(SplitLearning())
     run = hs.simulate(plan, data, record=("host",)).raise_if_failed()
     guest = run.results["guest"]
     host = run.results["host"]
     assert isinstance(guest, NetworkPart) and isinstance(host, NetworkPart) and isinstance(plan.protocol, SplitLearning)
 
     n_fitted = count_fitted_rows(plan.protocol, guest.alignment)  # validation rows get no gradients
-    labels = data["guest"].y[guest.alignment.rows.array[:n_fitted]]
+    labels = data["guest"].y[guest.alignment.sort_training_first()[:n_fitted]]
     attacks = audit.attack_gradients(run.view("host"), host, labels)
 
     return run.metrics["test_roc_auc"], max(attack.score for attack in attacks)
@@ -92,16 +100,15 @@ def attack_edition(data: Mapping[str, Any]) -> tuple[float, float]:
 
 def train_and_attack(data: Mapping[str, Any], epochs: int, **settings: Any) -> tuple[float, float, float]:
     """Train, and return the test AUC, the strongest label attack's AUC, and the guest-only AUC."""
-    top = MLP(hidden=(16,), metrics=("roc_auc",))
-    plan = hs.Plan(SplitLearning(epochs=epochs, batch_size=BATCH, top=top, **settings))
+    plan = hs.Plan(SplitLearning(epochs=epochs, batch_size=BATCH, **SMALL_NETWORK, **settings))
     run = hs.simulate(plan, data, record=("host",)).raise_if_failed()
     part = run.results["guest"]
     host = run.results["host"]
     assert isinstance(part, NetworkPart) and isinstance(host, NetworkPart)
     table = data["guest"]
-    x = table.x[part.alignment.rows.array]
-    y = table.y[part.alignment.rows.array]
-    rows = len(y) - round(len(y) * 0.2)
+    x = table.x[part.alignment.sort_training_first()]
+    y = table.y[part.alignment.sort_training_first()]
+    rows = part.alignment.count_training_rows(part.network.test)
     leak = max(attack_gradients(run.view("host"), host, y))
 
     return score_true_labels(run, data, table, rows), leak, train_guest_only(x, y, rows, epochs)
@@ -114,7 +121,7 @@ def score_true_labels(run: hs.Run, data: Mapping[str, Any], guest: Dataset, trai
     if part.network.label_epsilon is None:
         return run.metrics["test_roc_auc"]
 
-    rows = part.alignment.rows.array[train_rows:]
+    rows = part.alignment.sort_training_first()[train_rows:]
     test = hs.data.arrays(guest.x[rows], None, ids=guest.ids[rows])
     plan = hs.Plan(JointPrediction(), inputs={"model": "run:training"})
     predictions = hs.simulate(plan, {**data, "guest": test}, inputs={"model": run}).raise_if_failed().results["guest"]
@@ -125,7 +132,7 @@ def score_true_labels(run: hs.Run, data: Mapping[str, Any], guest: Dataset, trai
 
 def attack_gradients(view: View, host: NetworkPart, y: Array) -> list[float]:
     """Return the AUCs of the norm, direction, unsigned direction and spectral attacks, each at its worst epoch."""
-    attacks = audit.attack_gradients(view, host, y[: count_train_rows(len(y), host.network.test)])
+    attacks = audit.attack_gradients(view, host, y[: count_fitted_rows(host.network, host.alignment)])
     return [attack.score for attack in attacks]
 
 

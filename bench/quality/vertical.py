@@ -149,14 +149,14 @@ def train_secureboost(guest: Array, host: Array, y: Array, trees: GradientBoosti
     part = hs.simulate(plan, tables(guest, host, y), progress=False).raise_if_failed().results["guest"]
     assert isinstance(part, GuestTrees)
     predictions = np.empty(len(y))
-    predictions[part.own.alignment.rows.array] = LOSSES[part.loss].inverse_link(part.scores.array)
+    predictions[part.own.alignment.sort_training_first()] = LOSSES[part.loss].inverse_link(part.scores.array)
 
     return predictions
 
 
 def _measure_credit_trees(size: Size, max_rows: int | None) -> Figure:
     guest, host, y = read_features("default_credit", max_rows)
-    trees = GradientBoosting(size.of(30, 2), 0.3, 3, max_bins=32)
+    trees = GradientBoosting(size.of(30, 2), 0.3, 3, max_bins=32, validation_fraction=0.0)
     federated = train_secureboost(guest, host, y.astype(np.int64), trees)
     joined = _joined_trees(guest, host, y, trees)
     return Figure("quality/vertical/trees", roc_auc(y, federated), "AUC", "scikit-learn, joined", roc_auc(y, joined))
@@ -164,7 +164,9 @@ def _measure_credit_trees(size: Size, max_rows: int | None) -> Figure:
 
 def _measure_student(size: Size) -> Figure:
     guest, host, y = read_features("student")
-    trees = GradientBoosting(size.of(50, 2), 0.3, 3, max_bins=32, loss="squared_error", min_samples_leaf=1)
+    trees = GradientBoosting(
+        size.of(50, 2), 0.3, 3, max_bins=32, loss="squared_error", min_samples_leaf=1, validation_fraction=0.0
+    )
     federated, joined = (
         float(np.sqrt(np.square(predicted - y).mean()))
         for predicted in (train_secureboost(guest, host, y, trees), _joined_trees(guest, host, y, trees))

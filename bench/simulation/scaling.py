@@ -98,7 +98,7 @@ def _secureboost(shape: Shape) -> Job:
     plan, parties, _ = _psi(shape)
     aligned = hs.simulate(plan, parties, progress=False).raise_if_failed()
     protocol = hs.vertical.SecureBoost(
-        trees=hs.learners.GradientBoosting(rounds=shape.rounds, max_depth=3, max_bins=16)
+        trees=hs.learners.GradientBoosting(rounds=shape.rounds, max_depth=3, max_bins=16, validation_fraction=0.0)
     )
     return hs.Plan(protocol, inputs={"alignment": "run:aligned"}), parties, {"alignment": aligned}
 

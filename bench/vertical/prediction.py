@@ -68,7 +68,7 @@ async def _measure_service(rows: int, requests: int) -> Figures:
 
 async def _start_service(deployed: Federation, requests: int) -> str:
     """Train 30 trees, start their prediction service, and return its run ID."""
-    trees = hs.learners.GradientBoosting(rounds=30, max_depth=3)
+    trees = hs.learners.GradientBoosting(rounds=30, max_depth=3, max_bins=64, validation_fraction=0.0)
     model = hs.Plan(SecureBoost(trees=trees, scheme="okamoto-uchiyama", security_level="toy"), name="model")
     service = hs.Plan(PredictionService(max_rows_per_day=1_000_000), inputs={"model": "run:model"})
     roles = {role: api.RolePlacement((f"node-{index}",)) for index, role in enumerate(("guest", "host"))}

@@ -27,7 +27,7 @@ def main(path: str, rounds: str, scheme: Any, level: Any) -> None:
     }
     aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties, progress=False).raise_if_failed()
 
-    trees = hs.learners.GradientBoosting(rounds=int(rounds))
+    trees = hs.learners.GradientBoosting(rounds=int(rounds), max_depth=6, max_bins=64, validation_fraction=0.0)
     protocol = hs.vertical.SecureBoost(trees=trees, scheme=scheme, security_level=level)
     plan = hs.Plan(protocol, inputs={"alignment": "run:aligned"})
     start = process_time()

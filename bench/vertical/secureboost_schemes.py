@@ -1,4 +1,4 @@
-"""vertical/schemes: SecureBoost's default trees under a new node's policy, and under the other schemes.
+"""vertical/schemes: SecureBoost's trees of depth 6 under a new node's policy, and under the other schemes.
 
 Each training runs in a process of its own, so that it pays for its key and its tables.
 """
@@ -61,7 +61,8 @@ def measure(size: Size) -> Iterator[Figure]:
 
         on_new_nodes = train("okamoto-uchiyama")
 
-        trees = hs.learners.GradientBoosting(rounds=rounds)
+        # These are the trees of secureboost_run.py.
+        trees = hs.learners.GradientBoosting(rounds=rounds, max_depth=6, max_bins=64, validation_fraction=0.0)
         joined = np.concatenate([guest, host], axis=1)[: round(0.8 * len(y))]  # SecureBoost holds out the rest
         seconds = time_interleaved({"": lambda: trees.train(joined, y[: len(joined)].astype(np.int64))}, size.of(3, 1))
         yield Figure("vertical/schemes", on_new_nodes, "s/tree", "plaintext, joined table", seconds[""] / rounds)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hansa as hs
 from bench.figure import Figure, Figures, Size
 from bench.quality.split_attacks import EPOCHS, digits
-from hansa.learners import MLP
+from bench.quality.split_learning import SMALL_NETWORK
 from hansa.simulation import Device, Devices
 from hansa.vertical import SplitLearning
 
@@ -17,9 +17,7 @@ SLOW = Devices(kinds=((1.0, Device(latency=0.025)),))
 
 def train(depth: int, size: Size) -> tuple[float, float]:
     """Return the virtual training time and the test AUC at a pipeline depth."""
-    protocol = SplitLearning(
-        epochs=size.of(EPOCHS, 1), pipeline_depth=depth, top=MLP(hidden=(16,), metrics=("roc_auc",))
-    )
+    protocol = SplitLearning(epochs=size.of(EPOCHS, 1), pipeline_depth=depth, **SMALL_NETWORK)
     run = hs.simulate(hs.Plan(protocol), digits(100 if size.quick else None)[0], devices=SLOW).raise_if_failed()
     return run.time, run.metrics["test_roc_auc"]
 
