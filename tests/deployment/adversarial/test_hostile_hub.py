@@ -362,11 +362,12 @@ def test_forged_unsealed_replayed_and_redirected_messages_are_rejected(tmp_path:
             await start_run(hub, node, server="node-1")
             peer = Credentials.load(hub.fed.folder / "node-1", hub.fed.clock()).sealing
             node_key = node.credentials.sealing.public
+            digest = node.runs.offer(RUN).digest
 
             def envelope(number: int, keys: SealingKeys = peer, **changed: Any) -> bytes:
                 defaults = Envelope(
                     "trial",
-                    f"{RUN}/1/{EPOCH}/{node.mailbox.epoch}",
+                    f"{RUN}/1/{EPOCH}/{node.mailbox.epoch}/{digest}",
                     "node-1",
                     "node-0",
                     SERVER,
@@ -390,9 +391,13 @@ def test_forged_unsealed_replayed_and_redirected_messages_are_rejected(tmp_path:
                 ({"body": b"garbage"}, "not an envelope"),
                 ({"body": envelope(2)}, "2"),
                 ({"body": envelope(1, SealingKeys.make())}, "key mismatch"),
-                ({"body": envelope(1, run=f"{RUN}/2/{EPOCH}/{node.mailbox.epoch}")}, "context mismatch"),
-                ({"body": envelope(1, run=f"{RUN}/1/{EPOCH}/{EPOCH}")}, "context mismatch"),
-                ({"body": envelope(1, run=f"{RUN}/1/{node.mailbox.epoch}/{node.mailbox.epoch}")}, "context mismatch"),
+                ({"body": envelope(1, run=f"{RUN}/2/{EPOCH}/{node.mailbox.epoch}/{digest}")}, "context mismatch"),
+                ({"body": envelope(1, run=f"{RUN}/1/{EPOCH}/{EPOCH}/{digest}")}, "context mismatch"),
+                ({"body": envelope(1, run=f"{RUN}/1/{EPOCH}/{node.mailbox.epoch}")}, "context mismatch"),
+                (
+                    {"body": envelope(1, run=f"{RUN}/1/{node.mailbox.epoch}/{node.mailbox.epoch}/{digest}")},
+                    "context mismatch",
+                ),
                 ({"body": envelope(1, receiver="node-2")}, "context mismatch"),
                 ({"body": envelope(1, federation="other")}, "context mismatch"),
                 ({"body": envelope(1), "kind": "other/1"}, "context mismatch"),

@@ -539,7 +539,7 @@ def test_old_messages_cannot_be_replayed_to_restored_node(tmp_path: Path) -> Non
             other = fed.nodes["node-0"]
             work = dataclasses.replace(replayed_spec, run=run)
             other.sealed_channel.pin(run, other.runs.offer(run).certificates)
-            other.sealed_channel.bind(run, {"node-1": before})
+            other.sealed_channel.bind(run, {"node-1": before}, plan=other.runs.offer(run).digest)
             with node.database.transaction():
                 sealed = node.sealed_channel.seal(replayed_spec, "server", "node-0", Body("t/1", 1, b"x"))
             with pytest.raises(SealError, match="context mismatch: run"):

@@ -49,7 +49,7 @@ def test_concurrent_streams_from_one_peer_leave_one_open(tmp_path: Path, monkeyp
 
     async def scenario() -> None:
         database, spool = Database(tmp_path / "node.db"), Spool(tmp_path / "spool")
-        credentials: Any = SimpleNamespace(identity=SimpleNamespace(federation="trial"))
+        credentials: Any = SimpleNamespace(identity=SimpleNamespace(federation="trial", name="me"))
         ingress: Any = None
         peers = DirectLinks(
             database, Mailbox(database, spool), spool, ingress, lambda: credentials, lambda _: True, lambda *_: frozenset(), "two",
@@ -60,13 +60,13 @@ def test_concurrent_streams_from_one_peer_leave_one_open(tmp_path: Path, monkeyp
         serve, served, max_served = Link.serve, 0, 0
 
         async def counting_serve(
-            link: Link, read: Any, write: Callable[[bytes], Awaitable[None]], lanes: Iterable[Any], **options: int
+            link: Link, read: Any, write: Callable[[bytes], Awaitable[None]], lanes: Iterable[Any]
         ) -> str:
             nonlocal served, max_served
             served += 1
             max_served = max(max_served, served)
             try:
-                return await serve(link, read, write, lanes, **options)
+                return await serve(link, read, write, lanes)
             finally:
                 served -= 1
 

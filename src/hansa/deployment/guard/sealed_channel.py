@@ -119,7 +119,7 @@ class SealedChannel:
         keys = self._keys.get((run, machine))
         return None if keys is None else keys.sign
 
-    def bind(self, run: str, epochs: Mapping[str, str], *, plan: str = "") -> None:
+    def bind(self, run: str, epochs: Mapping[str, str], *, plan: str) -> None:
         """Bind a run's messages to its machines' epochs and to its plan.
 
         Args:
@@ -127,8 +127,7 @@ class SealedChannel:
             epochs: by machine. A machine that was restored from a backup has another, and cannot continue the run.
             plan: the plan's digest, so that nodes that were offered different plans cannot communicate.
         """
-        if plan:
-            self._plans[run] = plan
+        self._plans[run] = plan
         for machine, epoch in epochs.items():
             self._epochs[run, machine] = epoch
 
@@ -230,9 +229,8 @@ class SealedChannel:
         return epoch
 
     def _context(self, spec: RunSpec, sender_epoch: str, receiver_epoch: str) -> str:
-        """Return an envelope's ``run`` field: the run and attempt, both machines' epochs, and the plan's digest if bound."""
-        context = f"{_sequence_scope(spec)}/{sender_epoch}/{receiver_epoch}"
-        return f"{context}/{self._plans[spec.run]}" if spec.run in self._plans else context
+        """Return an envelope's ``run`` field: the run and attempt, both machines' epochs, and the plan's digest."""
+        return f"{_sequence_scope(spec)}/{sender_epoch}/{receiver_epoch}/{self._plans[spec.run]}"
 
     def _envelope(
         self, context: str, sender_host: str, receiver_host: str, sender: str, receiver: str, tag: str, number: int
