@@ -212,7 +212,7 @@ def test_record_survives_the_copy_of_a_class_with_slots():
             )
 
 
-def test_either_spelling_and_a_position_state_a_setting():
+def test_a_keyword_and_a_position_state_a_setting():
     assert is_stated(PrivacyBudget(3.0, 1e-5, "client"), "unit")
     assert is_stated(hs.learners.BoostedTrees(max_depth=6), "max_depth")
     assert is_stated(dataclasses.replace(hs.learners.BoostedTrees(), max_depth=6), "max_depth")

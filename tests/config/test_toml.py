@@ -103,9 +103,8 @@ def test_none_is_written_as_valid_toml_and_read_back():
     assert tables_of(to_toml(table)) == table
 
 
-def test_plan_with_none_keeps_its_digest_in_both_spellings():
+def test_plan_with_none_keeps_its_digest():
     plan = hs.Plan(hs.decentralized.DecentralizedSGD(rounds=1, steps=None), hs.learners.Softmax())
     text = plan.to_toml()
     assert tomllib.loads(text)["protocol"]["steps"] == {"none": True}
-    for spelling in (text, text.replace("{ none = true }", "null")):
-        assert parse(spelling, {})[0].digest == plan.digest
+    assert parse(text, {})[0].digest == plan.digest

@@ -270,7 +270,7 @@ def test_summary_stores_the_queries_only_if_there_are_any():
     assert b"driver_queries" not in msgspec.msgpack.encode(summary.queries[0])
 
 
-def test_explain_lists_each_query_in_the_standard_spelling():
+def test_explain_lists_each_query_with_its_settings():
     text = explanation(make_plan({**QUERIES, "median": Quantiles(("age",), q=(0.5,))})).text()
     assert 'ages (statistics: columns = ["age"]' in text
     assert 'median (quantiles: columns = ["age"], q = [0.5]' in text

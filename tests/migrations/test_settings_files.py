@@ -46,6 +46,12 @@ def test_stored_plan_opens(case):
     assert type(plan.protocol) is type(read_plan(spell_today(PLANS[case])).protocol)
 
 
+def test_stored_null_is_none():
+    text = 'learner = "softmax"\n[protocol]\nname = "dpsgd"\nrounds = 1\nsteps = null\n'
+
+    assert read_plan(stored_plan.upgrade_text(text)).protocol.steps is None
+
+
 @pytest.mark.parametrize("case", BESIDE)
 def test_table_beside_a_plan_reads_as_todays(case):
     former, today = (tomllib.loads(spell(BESIDE[case])) for spell in (spell_formerly, spell_today))

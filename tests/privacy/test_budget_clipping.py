@@ -93,18 +93,6 @@ def test_epsilon_equals_that_of_dp_accounting(aggregation: Any, rate: float) -> 
 
 
 @pytest.mark.slow
-def test_former_digest_identifies_only_the_plan_that_the_budget_derives() -> None:
-    plan = make_plan()
-    former = make_plan(hs.clip(1.0) | hs.secure_sum())
-    assert plan.digests[1] == former.digest and plan.digest == former.digest
-    assert parse(plan.to_toml(), {})[0].digests == plan.digests
-
-    _, *others = stages(plan.aggregation)
-    edited = make_plan(hs.adaptive_clip(max_norm=50.0, estimation_rounds=1) | others[0] | others[1])
-    assert edited.digest != former.digest and len(edited.digests) == 1
-
-
-@pytest.mark.slow
 def test_policy_that_requires_clip_accepts_the_estimate_within_its_limit() -> None:
     summary = summary_of(make_plan())
     assert not list(_check_stages(Policy(require_stages=(Required("clip", max={"clip_norm": 1.0}),)), summary))

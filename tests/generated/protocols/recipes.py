@@ -169,7 +169,7 @@ OPTIONS = {
     "regression_two_hosts": _set("vertical_regression", {"epochs": 2, "test": 0.2, "label_epsilon": 3.0}, nodes=3),
     "mpc_noise": _set("mpc_regression", {"epochs": 30, "test": 0.2, "label_epsilon": 3.0}, nodes=3),
     "split_learning_labels": _set("split_learning", {"epochs": 2, "label_epsilon": 3.0}),
-    "selection_noise": _set("feature_selection", {"label_epsilon": 3.0, "weights": True}),
+    "selection_noise": _set("feature_selection", {"label_epsilon": 3.0, "woe_encode": True}),
     "transfer_noise": _set("transfer_learning", {"label_epsilon": 3.0}),
     "split_prediction": _set("joint_prediction", model="split_learning"),
     "regression_prediction": _set("joint_prediction", model="regression_two_hosts", nodes=3),

@@ -74,7 +74,7 @@ def test_invalid_input_is_rejected() -> None:
     assert "needs binary labels" in str(hs.simulate(plan(), data("three classes")).error)
     for settings, pattern in (
         ({"bins": 2}, "between 3 and 256"),
-        ({"weights": True}, "set min_bin_share"),
+        ({"woe_encode": True}, "set min_bin_share"),
         ({"min_bin_share": 0.6}, "at most 0.5"),
     ):
         with pytest.raises(ConfigError, match=pattern):

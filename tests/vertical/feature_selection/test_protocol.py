@@ -72,7 +72,7 @@ def test_selection_matches_the_joined_table() -> None:
 def test_training_and_inference_use_the_selected_features() -> None:
     x = X.copy()
     x[::7, 5] = np.nan  # missing values get a weight of evidence too
-    selection = hs.simulate(plan(weights=True), data(x)).raise_if_failed()
+    selection = hs.simulate(plan(woe_encode=True), data(x)).raise_if_failed()
     config = VerticalRegression(epochs=8, optimizer=hs.SGD(1.0), scheme="okamoto-uchiyama", security_level="toy")
     model = hs.simulate(hs.Plan(config, inputs={"columns": "run:a"}), data(x), inputs={"columns": selection})
     parts = [model.raise_if_failed().results[name] for name in PARTIES]
@@ -107,7 +107,7 @@ def test_discloses_only_declared_messages() -> None:
 @pytest.mark.slow
 def test_restart_network_and_failure_conformance() -> None:
     laws.survives_state_loss(plan(), data())
-    laws.runs_over_a_network(plan(weights=True), data())
+    laws.runs_over_a_network(plan(woe_encode=True), data())
     laws.never_deadlocks(plan(), data(), examples=10)
 
 
