@@ -86,7 +86,7 @@ def _prepare(folder: Path) -> Path:
 
     folder.mkdir()
     (folder / "data").symlink_to(find_data(STUDY, "data"))
-    edition = 'defaults = "0.8"\n'
+    edition = ""
     (folder / "study.toml").write_text(edition + find_data(STUDY, "study.toml").read_text())
     return folder
 

@@ -35,7 +35,6 @@ _WORDS: Final = 1000
 _END_OF_TEXT: Final = _WORDS - 1
 _IGNORED_LABEL: Final = -100
 _PLAN: Final = """\
-defaults = "0.8"
 protocol = {{ name = "fedavg", rounds = {rounds}, evaluation = {{ every = 0, parties = 0 }} }}
 aggregation = [{{ name = "clip", clip_norm = 20.0 }}, {{ name = "secure_sum" }}]
 

@@ -38,7 +38,6 @@ _TRAINING_LINE: Final = re.compile(r"trained on (\w+) from ([\d.]+) to ([\d.]+)"
 _SECURE_SUM: Final = '[{ name = "clip", clip_norm = 1000.0 }, { name = "secure_sum" }]'
 _MEAN: Final = '[{ name = "mean" }]'
 _PLAN: Final = """\
-defaults = "0.8"
 name = "resnet"
 code = "."
 protocol = {{ name = "fedavg", rounds = {rounds} }}

@@ -45,7 +45,7 @@ def time_hansa(workload: Workload, rounds: int = ROUNDS, aggregation: str = "mea
     learner = hs.learners.Torch(model=workload.model, optimizer=optimizer, batch_size=workload.batch, **settings)
     protocol = hs.FedAvg(rounds=rounds, cohort=workload.cohort, evaluation=NO_EVALUATION)
 
-    plan = hs.Plan(protocol, learner, AGGREGATIONS[aggregation], defaults="0.8")
+    plan = hs.Plan(protocol, learner, AGGREGATIONS[aggregation])
     return time_simulation(plan, workload.data, emulate_secure_sums=aggregation == "secure")
 
 

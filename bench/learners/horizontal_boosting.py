@@ -151,7 +151,7 @@ def measure_proposed_trees(size: Size) -> Figures:
     x, y = make_interacting_table(11 * rows, size.of(40, 8))
     new_x, new_y = x[-rows // 4 :], y[-rows // 4 :]
 
-    plan = hs.Plan(hs.FederatedGBDT(), hs.learners.BoostedTrees(), hs.secure_sum(), defaults="0.8")
+    plan = hs.Plan(hs.FederatedGBDT(), hs.learners.BoostedTrees(), hs.secure_sum())
     pooled = XGBClassifier(n_jobs=1)
     models = {}
 

@@ -53,7 +53,7 @@ def train(kind: str, table: Any, size: Size) -> ModelArtifact:
         protocol = hs.FedAvg(rounds=1)
         learner = hs.learners.Softmax() if kind == "linear" else hs.learners.MLP()
 
-    plan = hs.Plan(protocol, learner, target="y", variables=VARIABLES, defaults="0.8")
+    plan = hs.Plan(protocol, learner, target="y", variables=VARIABLES)
     with tempfile.TemporaryDirectory(prefix="hansa-bench-") as folder:
         for site in range(3):
             table[site::3].to_csv(Path(folder, f"site{site}.csv"), index=False)

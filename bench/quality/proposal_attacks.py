@@ -111,7 +111,7 @@ def run_study(seed: int, *, rows: int = 0, columns: int = 0, sites: int = 0, pro
     protocol = hs.FederatedGBDT(
         propose_trees=propose_trees, reveal_histograms=True, evaluation=hs.Evaluation(every=0), **settings
     )
-    plan = hs.Plan(protocol, BoostedTrees(), defaults="0.8")
+    plan = hs.Plan(protocol, BoostedTrees())
     with (
         mock.patch.object(Summation, "aggregate", record),
         mock.patch.object(HistogramRound, "_sum_histograms", record_histograms),

@@ -119,9 +119,9 @@ class FineTune(Protocol):
 if __name__ == "__main__":
     data = regression((8, 9, 7, 10))
     learner = LeastSquares()
-    training = hs.Plan(hs.FedAvg(rounds=3, cohort=4), learner, defaults="0.8")
+    training = hs.Plan(hs.FedAvg(rounds=3, cohort=4), learner)
     global_run = hs.simulate(training, data).raise_if_failed()
-    tuning = hs.Plan(FineTune(), learner, defaults="0.8")
+    tuning = hs.Plan(FineTune(), learner)
     tuned = hs.simulate(tuning, data, inputs={"model": global_run}).raise_if_failed()
 
     losses = tuned.results["server"]

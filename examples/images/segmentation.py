@@ -100,7 +100,6 @@ def federate(hospitals, rounds):
         protocol=hs.FedAvg(rounds=rounds, cohort=len(hospitals)),
         learner=hs.learners.TorchLoop(model=make_model, train=train, test=evaluate),
         aggregation=hs.clip(20.0) | hs.secure_sum(),
-        defaults="0.8",
     )
     parties = hs.data.local({name: {"root": str(root)} for name, root in hospitals.items()}, loader=loader)
     return hs.simulate(plan, parties).raise_if_failed()

@@ -20,7 +20,7 @@ HERE = Path(__file__).resolve().parent
 def make_plan(learner: Factorization) -> hs.Plan:
     """Return the plan. No user reports its test error, and the servers learn only each round's sum."""
     protocol = PrivateFactors(rounds=15, cohort=122, evaluation=hs.Evaluation(every=0, parties=0))
-    return hs.Plan(protocol, learner, hs.clip(20.0) | hs.two_server_sum(), defaults="0.8")
+    return hs.Plan(protocol, learner, hs.clip(20.0) | hs.two_server_sum())
 
 
 def compute_test_errors(learner: Factorization, films: Array, data: FederatedData) -> dict[str, Array]:

@@ -48,9 +48,7 @@ def compile_settings():
     """Match each setting of the schemas. One that is also an English word counts where it is assigned or advised."""
     queries = [registry.find("queries", name) for name in registry.names("queries")]
     kinds = [*queries, Analysis, hs.Plan, Policy, DisclosureRules]
-    names = {
-        field.name for kind in kinds for field in schema.list_setting_fields(kind)
-    }
+    names = {field.name for kind in kinds for field in schema.list_setting_fields(kind)}
     assert {"min_rows", "min_site_rows", "per_site_output", "rounds", "ridge"} <= names
 
     compounds = "|".join(name for name in names if "_" in name)

@@ -7,7 +7,6 @@
 {{- if eq .Values.role "gateway" }}
 {{- if not (regexMatch "(?m)^\\s*\\[*policy\\b" .Values.settings) }}
 [policy]
-defaults = "0.4"
 approval = "automatic"
 submitters = ["*"]
 data = ["*"]
