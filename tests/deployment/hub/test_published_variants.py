@@ -9,7 +9,6 @@ from hansa.deployment.guard.policy import PolicyRule
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.wire.api import RolePlacement
 from hansa.deployment.wire.events import PublishedSelected
-from hansa.deployment.wire.packets import PlanRequirements
 from hansa.privacy import PrivacyBudget
 from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
 
@@ -107,8 +106,7 @@ def test_secureboost_gets_okamoto_uchiyama_only_if_every_node_admits_it(tmp_path
         async with federation(tmp_path, iris(6), start=()) as fed:
             for index, policy in enumerate([new, new, ANYTHING, STRICT, replace(ANYTHING, rules=(strict_rule,))]):
                 await fed.start_node(f"node-{index}", fed.settings(f"node-{index}", policy))
-            announced = fed.hub.runs.requirements
-            await fed.until(lambda: sum(each != PlanRequirements() for each in announced.values()) == 4)
+            await fed.until(lambda: {"node-0", "node-1", "node-3", "node-4"} <= set(fed.hub.runs.requirements))
 
             async def find_digest(text, host="node-1"):
                 run = await fed.submit(

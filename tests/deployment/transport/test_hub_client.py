@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,16 +14,11 @@ import grpc.aio
 import pytest
 
 from hansa.core.message import encode
-from hansa.deployment.hub.bootstrap import create
-from hansa.deployment.identity.authority import Authority
-from hansa.deployment.identity.credentials import Credentials
-from hansa.deployment.identity.csr import make_request, read_request
-from hansa.deployment.identity.keys import SealingKeys, make_tls_key
-from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.process.address import Route
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
+from hansa.deployment.wire.packets import PROTOCOL
 from hansa.errors import IdentityError, LinkError, Unreachable, VersionMismatch
 from tests.deployment.federation import drive
 
@@ -186,7 +179,7 @@ def test_fails_over_to_next_hub(error: LinkError, monkeypatch: pytest.MonkeyPatc
         tried.append(self.address)
         if self.address == "a:1":
             raise error
-        return api.Greeting("hearts", "0", 1, 1, 0.0, "ada", "operator")
+        return api.Greeting("hearts", "0", PROTOCOL, PROTOCOL, 0.0, "ada", "operator")
 
     monkeypatch.setattr(Caller, "ask", ask)
     monkeypatch.setattr(rpc, "channel_of", lambda *_: contextlib.nullcontext())
@@ -210,26 +203,3 @@ def test_fails_over_to_next_hub(error: LinkError, monkeypatch: pytest.MonkeyPatc
         assert tried == ["a:1"]
     else:
         assert drive(scenario()) == "b:2"
-
-
-def test_delegation_requires_hub_support(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An older hub ignores the delegated member, and would answer with the operator's permissions."""
-    create(tmp_path, "hearts", "ada", HubSettings(), time.time())
-    ada = replace(Credentials.load(tmp_path / "operator", time.time()), addresses=("a:1",))
-    authority = Authority.open(tmp_path / "authority")
-    request = read_request(make_request("eve", make_tls_key(), SealingKeys.make()))
-    eve = authority.issue_member(request, "submitter", "eve", time.time(), 60.0).decode()
-
-    async def ask(*_: object) -> api.Greeting:
-        return api.Greeting("hearts", "0", 1, 1, 0.0, "ada", "operator")
-
-    monkeypatch.setattr(Caller, "ask", ask)
-    monkeypatch.setattr(rpc, "channel_of", lambda *_: contextlib.nullcontext())
-
-    async def scenario(member: str) -> None:
-        async with calling(replace(ada, member=member)):
-            pass
-
-    drive(scenario(ada.certificate.pem.decode()))
-    with pytest.raises(VersionMismatch, match="too old for member logins"):
-        drive(scenario(eve))

@@ -99,7 +99,8 @@ class Runs:
         self.table = self.run_events.table
         self.checkpoints = HubCheckpoints(self.table, journal, mailbox.spool)
         self.holds = ResultHolds(self.run_events)
-        self.requirements: dict[str, packets.PlanRequirements] = {}  # of the nodes that have connected to this process
+        self.requirements: dict[str, packets.PlanRequirements] = {}  # announced by each node since its last handshake
+        self._known_nodes: set[str] = set()  # those that have connected to this process
         self.running = Running(
             self.run_events,
             mailbox,
@@ -258,7 +259,9 @@ class Runs:
     def _admits_okamoto_uchiyama(self, node: str) -> bool:
         """Return whether a node is known to admit that scheme."""
         required = self.requirements.get(node)
-        return required is not None and not required.refuses_okamoto_uchiyama
+        if required is None:
+            return node in self._known_nodes
+        return not required.refuses_okamoto_uchiyama
 
     def _list_nodes(self, owner: tuple[str, str]) -> list[str]:
         """Return the nodes that a run of this owner may invite."""
@@ -576,7 +579,9 @@ class Runs:
 
     def node_connected(self, node: str) -> None:
         """Continue the runs that were waiting for a node. If its policy requires anything of plans, it says so next."""
-        self.requirements[node] = packets.PlanRequirements()
+        self._known_nodes.add(node)
+        self.requirements.pop(node, None)
+
         self.running.node_connected(node)
         self._reconsider(node)
 

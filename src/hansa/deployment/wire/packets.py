@@ -678,9 +678,9 @@ class PlanRequirements(Message, frozen=True):
         "which constructions this node's policy allows, and whether it allows only aggregates of several parties"
     )
 
-    published_only: bool = False
-    several_parties: bool = False
-    refuses_okamoto_uchiyama: bool = False
+    published_only: bool
+    several_parties: bool
+    refuses_okamoto_uchiyama: bool
 
 
 TO_HUB: Final[tuple[type[Message], ...]] = (
