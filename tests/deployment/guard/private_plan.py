@@ -1,4 +1,4 @@
-"""A plan with differential privacy, whose runs spend a dataset's budget."""
+"""A plan with differential privacy, whose runs spend a dataset's budget. The hub adds the noise, so that needs ``trust_hub``."""
 
 from __future__ import annotations
 

@@ -236,7 +236,7 @@ def test_run_without_budget_shows_in_ledger_and_lineage(tmp_path: Path) -> None:
             fed.nodes["node-0"].database.write("DELETE FROM unbudgeted_runs")  # as in a ledger of 0.2.0
             fed.nodes["node-0"].database.commit()
             await fed.stop_node("node-0")
-            policy = replace(fed.policy, approval="manual", max_epsilon={DATA: 3.0})
+            policy = replace(fed.policy, approval="manual", max_epsilon={DATA: 3.0}, trust_hub=True)
             await fed.start_node("node-0", fed.settings("node-0", policy))
             await fed.submit(f'{PLAN}[inputs]\nmodel = "run:{second}"', parties=NAMES)
             node = fed.nodes["node-0"]
@@ -283,7 +283,9 @@ def test_runs_that_did_not_sample_party_are_composed() -> None:
 @pytest.mark.slow
 def test_second_run_over_budget_is_refused(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with federation(tmp_path, start=NAMES, policy=replace(ANYTHING, max_epsilon={DATA: 2.0})) as fed:
+        async with federation(
+            tmp_path, start=NAMES, policy=replace(ANYTHING, max_epsilon={DATA: 2.0}, trust_hub=True)
+        ) as fed:
             runs = [await fed.submit(PLAN, parties=NAMES) for _ in range(2)]
             ends = [await fed.end(run) for run in runs]
             assert sorted(view.status for view in ends) == ["completed", "failed"]
@@ -303,7 +305,7 @@ def test_second_run_over_budget_is_refused(tmp_path: Path) -> None:
             assert "required: node-0" in view.cause and "account for 1.7" in view.cause
             for name in NAMES:
                 await fed.stop_node(name)
-                manual_policy = replace(fed.policy, approval="manual", max_epsilon={DATA: 3.0})
+                manual_policy = replace(fed.policy, approval="manual", max_epsilon={DATA: 3.0}, trust_hub=True)
                 await fed.start_node(name, fed.settings(name, manual_policy))
             await fed.submit(PLAN, parties=NAMES)
             node = fed.nodes["node-0"]

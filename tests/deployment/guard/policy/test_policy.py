@@ -256,7 +256,11 @@ def test_small_intersection_is_refused() -> None:
     few, enough = hs.vertical.PSI(min_intersection=99), hs.vertical.PSI(min_intersection=100)
     assert "min_intersection = 100 does not allow an intersection of 99" in refusal(policy, Plan(few), server="")
     assert "intersection of 99 rows" in refusal(policy, Plan(hs.vertical.SecureBoost(align=few)), server="")
-    check(policy, plan := Plan(hs.vertical.SecureBoost(align=enough)), request(plan, server=""))
+    check(
+        policy,
+        plan := Plan(hs.vertical.SecureBoost(align=enough, scheme="textbook-paillier")),
+        request(plan, server=""),
+    )
 
 
 def test_psi_protocols_declare_min_intersection() -> None:

@@ -140,7 +140,7 @@ def test_waiting_run_reserves_no_privacy_budget(sampling, tmp_path):
     plan = BUDGETED.replace("quorum = 1.0\n", f"quorum = 1.0\n{sampling}").replace(
         "[privacy]", "[privacy]\npopulation = 3" if sampling else "[privacy]"
     )
-    policy = replace(ANYTHING, max_epsilon={DATA: 2.0})
+    policy = replace(ANYTHING, max_epsilon={DATA: 2.0}, trust_hub=True)
 
     async def scenario():
         async with federation(tmp_path, iris(3), policy=policy, start=OTHERS) as fed:
@@ -201,7 +201,7 @@ def test_query_passes_trainings_at_the_hub_and_at_the_nodes(tmp_path):
 @slow
 def test_training_and_query_in_their_own_slots_share_one_privacy_budget(tmp_path):
     async def scenario():
-        policy = replace(ANYTHING, max_epsilon={DATA: 2.0})
+        policy = replace(ANYTHING, max_epsilon={DATA: 2.0}, trust_hub=True)
         async with federation(tmp_path, iris(3), limits=ONE_SLOT, policy=policy, start=OTHERS) as fed:
             training = await fed.submit(BUDGETED)  # it keeps its reservations while node-2 may still answer
             await fed.until(lambda: all(fed.nodes[name].runs.state(training) == "accepted" for name in OTHERS))
