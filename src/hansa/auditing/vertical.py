@@ -250,7 +250,7 @@ def _attack_secureboost(protocol: SecureBoost, training: _Training) -> _Findings
     """Let the guest reconstruct each host's binned table."""
     return _Findings(
         defence=f"bin_noise = {protocol.bin_noise:g}",
-        attacks=list(_reconstruct_bins(training.run, training.hosts, training.n_train)),
+        attacks=list(_reconstruct_bins(training.run, training.hosts)),
         unseen=["the true split directions of test rows and predictions; labels inferred from shared leaves"],
     )
 
@@ -461,19 +461,21 @@ def _must_flip(epsilon: float | None, n_labels: int) -> bool:
     return log_probability_all_kept < math.log(_FALSE_ALARM)
 
 
-def _reconstruct_bins(run: Any, hosts: Mapping[str, Examples], n_train: int) -> Iterator[VerticalAttack]:
-    """Score the guest's estimate of each host's true bins, against guessing each feature's fullest bin."""
+def _reconstruct_bins(run: Any, hosts: Mapping[str, Examples]) -> Iterator[VerticalAttack]:
+    """Score the guest's estimate of each host's true bins, against guessing each feature's fullest bin.
+
+    Only the rows that occur in a histogram count, because validation rows would dilute the score.
+    """
     for host, table in hosts.items():
         part = run.results[host]
-        train_rows = part.alignment.sort_training_first()[:n_train]
+        membership, counts = observed_histograms(run.view("guest"), run.view(host))
+        seen = np.flatnonzero(membership.any(axis=0))
 
-        # Both hold bin indices, with one row per feature and one column per training row.
-        estimate = bin_reconstruction_attack(*observed_histograms(run.view("guest"), run.view(host)))
-        true_bins = part.codes(table.x[train_rows])
+        # Both hold bin indices, with one row per feature and one column per seen row.
+        estimate = bin_reconstruction_attack(membership, counts)[:, seen]
+        true_bins = part.codes(table.x[part.alignment.sort_training_first()[seen]])
 
-        # The estimate ends at the last row that occurs in a histogram. Any later rows count as not recovered.
-        n_estimated_rows = estimate.shape[1]
-        recovered = (estimate == true_bins[:, :n_estimated_rows]).sum() / true_bins.size
+        recovered = (estimate == true_bins).mean()
         fullest = sum(np.bincount(feature_bins).max() for feature_bins in true_bins) / true_bins.size
         yield VerticalAttack(
             attack="bin reconstruction",
@@ -501,7 +503,10 @@ def _attack_first_gradient(protocol: VerticalRegression, training: _Training, ba
     negation.
     """
     test_fraction = 1 - batch_size / len(training.aligned)  # leaves exactly one batch to train on
-    one_step = replace(protocol, epochs=1, batch_size=None, test=test_fraction, optimizer=SGD(1.0), l1=0.0, l2=0.0)
+    align = replace(protocol.align, split_key="none")  # a split by ID would hold out only about that fraction
+    one_step = replace(
+        protocol, epochs=1, batch_size=None, test=test_fraction, align=align, optimizer=SGD(1.0), l1=0.0, l2=0.0
+    )
     one_step_plan = replace(training.plan, protocol=one_step, data=None)
     results: Any = simulate(one_step_plan, training.data, progress=False).raise_if_failed().results
 

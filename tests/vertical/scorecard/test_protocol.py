@@ -274,11 +274,13 @@ def test_stability_of_held_out_and_new_rows():
 @pytest.mark.parametrize("split", [None, Split(folds=4, fold=1, stratify=True)], ids=["default", "fold"])
 def test_held_out_rows_are_those_of_the_training(split):
     data = load(HISTORY.drop(columns="sample").assign(sample=1), target="bad", drop="sample")
-    card = simulate(Scorecard(), data, model=train(data, align=PSI(split=split))).raise_if_failed().results["bureau"]
+    model = train(data, align=PSI(split=split))
+    card = simulate(Scorecard(), data, model=model).raise_if_failed().results["bureau"]
+    n_test = model.results["bureau"].alignment.is_test.array.sum()
 
     shifts = card.to_pandas("shifts")
     assert shifts.training_rows.tolist() == card.to_pandas().rows.tolist()
-    assert shifts.query("feature == 'region'").rows.sum() == (100 if split is None else 125)
+    assert shifts.query("feature == 'region'").rows.sum() == (n_test if split is None else 125)
 
 
 def test_good_rows_score_high_whatever_the_classes_are_called():

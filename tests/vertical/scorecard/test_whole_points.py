@@ -220,10 +220,9 @@ def test_silent_hosts_count_as_one_reason_with_their_total(variant):
 @pytest.mark.slow
 def test_hosts_disclose_their_average_instead_of_their_range():
     run = get_run("one host")
-    (summary,) = [message.scores.array for message in run.view("guest").of(HostScores) if message.scores.shape == (4,)]
-    _, _, lowest, highest = summary
+    (summary,) = [message.scores.array for message in run.view("guest").of(HostScores) if message.scores.shape == (3,)]
+    assert summary[0] == len(COLUMNS["bureau"]) << 32  # the others are its constant and its average
 
-    assert lowest == highest
     average = look_up(run, TRAINING, ["bureau"]).sum(axis=1).mean()
     assert run.results["guest"].points.best_host_points == pytest.approx(average)
 
