@@ -42,6 +42,8 @@ batch_size = 1000
 epochs = 3
 l2 = 1e-5
 optimizer = { name = "sgd", learning_rate = 0.05 }
+[preparation]
+standardize = "none"
 """
 
 
