@@ -93,7 +93,7 @@ def test_label_dp_covers_the_choice_of_the_epoch(monkeypatch):
 @pytest.mark.parametrize(("rows", "decay"), [(40, 30 / 500), (1000, 30 / 1000)])
 @pytest.mark.slow
 def test_ridge_is_a_weight_decay_that_shrinks_with_the_rows(rows, decay):
-    settings = {"epochs": 2, "validation_fraction": 0.0, "batch_size": 500, "test": 0.0}
+    settings = {"epochs": 2, "validation_fraction": 0.0, "batch_size": 500, "test": 0.0, "compress_outliers": False}
     run = train(data(rows), **settings, optimizer=SGD(0.3), ridge=30.0)
     assert_same_parts(run, train(data(rows), **settings, optimizer=SGD(0.3, weight_decay=decay), ridge=0.0))
 
