@@ -438,6 +438,7 @@ VERTICAL = {
     "protocols:secureboost:trees.categorical": Change((0,), INVALID),
     "protocols:split_learning:bottom": Change(derive=set_fields(hidden=(5,))),
     "protocols:split_learning:top": Change(hs.learners.MLP(hidden=(5,))),
+    "protocols:mpc_regression:classes": Change(2, "messages"),
     "protocols:mpc_regression:security_level": Change("112-bit", "messages", {".encryption": "toy"}),
     "protocols:mpc_regression:encryption": Change("toy", "messages"),
     "protocols:analysis:query": Change(derive=set_fields(columns=("a",))),
