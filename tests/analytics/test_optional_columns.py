@@ -1,6 +1,7 @@
 """A site may lack the plan's optional columns. The answers are those of the other sites, if they are enough."""
 
 import dataclasses
+from importlib import import_module
 
 import numpy as np
 import pandas as pd
@@ -211,6 +212,7 @@ def test_policies_of_the_covering_sites_decide(monkeypatch, covering, site, rule
         return structs.replace(get_shard(self, party), output_checker=policy.output_checker)
 
     monkeypatch.setattr(Tables, "shard", get_shard_at_node)
+    monkeypatch.setattr(import_module("hansa.simulation.simulate"), "choose_checker", lambda *_: None)
     answer = ask(Statistics(("age", "lactate")), make_tables(3, covering), cohort={"adults": "age > 18"}, **LENIENT)
     assert np.isfinite(answer["mean"]["lactate"]) == is_answered
 

@@ -84,7 +84,7 @@ def test_backup_contains_required_files_and_is_private(tmp_path: Path, hub: Path
     assert {part.name for part in backup.manifest.files} == {
         "hub.db", "hub.toml", "audit.head", "audit.log", "authority/authority.key",
         *(f"{where}identity/{name}" for where in ("", "operator/") for name in
-          ("authority.pem", "tls.pem", "sealing.pem", "hub.json")),
+          ("format", "authority.pem", "tls.pem", "sealing.pem", "hub.json")),
     }  # fmt: skip
     manifest = backup.manifest
     assert (manifest.kind, manifest.federation, manifest.name, manifest.time) == ("hub", "trial", "hub", NOW)
@@ -131,7 +131,7 @@ def test_user_home_round_trips(tmp_path: Path) -> None:
     shutil.copytree(_template("trial", NAMES) / "hub", tmp_path / "hub")
     enrol(tmp_path / "hub", tmp_path / "ada", "ada", "submitter")
     backup = take(tmp_path / "ada", tmp_path / "ada.tar", NOW)
-    assert len(backup.manifest.files) == 4
+    assert len(backup.manifest.files) == 5
     restored = restore(tmp_path / "ada.tar", tmp_path / "again", NOW)
     assert restored.left is None and contents(tmp_path / "again") == contents(tmp_path / "ada")
 

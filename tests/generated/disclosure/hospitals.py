@@ -6,15 +6,14 @@ draw of the other patients' secrets, with one of two sets of values for the plan
 
 import dataclasses
 from functools import cache
+from importlib import import_module
 from unittest import mock
 
 import numpy as np
 import pandas as pd
-from msgspec.structs import replace
 
 import hansa as hs
 from hansa.analytics import Analysis
-from hansa.data.forms import Tables
 from hansa.deployment.guard.policy import Policy, RunRequest, check
 from hansa.errors import HansaError
 
@@ -107,12 +106,9 @@ def make_plan(query, is_secure=True, rare_terms="refuse", **study):
 def simulate_at_nodes(plan, data, policy=POLICY, **options):
     """Simulate a plan with each party's data as a node with ``policy`` hands it to its program."""
     check(policy, plan, RunRequest("run", plan.digest, "ada", "clinic", SITES))
-    get_shard = Tables.shard
-
-    def get_shard_at_node(self, party):
-        return replace(get_shard(self, party), output_checker=policy.output_checker)
-
-    with mock.patch.object(Tables, "shard", get_shard_at_node):
+    with mock.patch.object(
+        import_module("hansa.simulation.simulate"), "choose_checker", return_value=policy.output_checker
+    ):
         return hs.simulate(plan, data, progress=False, **options)
 
 
