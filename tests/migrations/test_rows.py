@@ -10,8 +10,7 @@ import hansa as hs
 from hansa.core.message import encode
 from hansa.core.privacy.allowance import Allowance
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Database, Mailbox, NodeRunTable
-from hansa.deployment.store.tables.data_versions import UsedVersion
+from hansa.deployment.store import Database, Mailbox
 from hansa.deployment.store.tables.privacy_spend import ExpenseTable
 from hansa.deployment.wire.packets import End
 from hansa.deployment.worker.description import describe
@@ -20,33 +19,19 @@ from hansa.privacy import GaussianEvent
 from hansa.privacy.renyi_filter import expense
 
 COST = expense(Allowance(2.0, 1e-5, GaussianEvent(4.0), rounds=3, population=2))
-VERSION = {"fingerprint": "ab", "label": "", "scope": "rows", "settings": ""}
 
 
 @pytest.fixture
 def database(tmp_path):
     with contextlib.closing(Database(tmp_path / "node.db")) as opened:
         opened.write("INSERT INTO node_runs (run, state, offer, since) VALUES ('a', 'started', x'', 0)")
+        opened.write("INSERT INTO pending_conversions VALUES ('rows')")
         yield opened
 
 
 @pytest.fixture
 def convert(database, tmp_path):
     return lambda: convert_rows(database, Mailbox(database, Spool(tmp_path / "spool")), 0.0)
-
-
-@pytest.mark.parametrize(
-    ("flags", "is_refused"), [({}, True), ({"predates_0_6": True}, True), ({"predates_0_6": False}, False)]
-)
-def test_only_a_run_that_began_before_0_6_cannot_continue(database, convert, flags, is_refused):
-    bound = {"attempt": 1, "version": VERSION, **flags}
-    database.write("INSERT INTO data_versions VALUES ('a', ?)", msgspec.json.encode(bound))
-    database.write("INSERT INTO programs (run, party, role, live) VALUES ('a', 'north', 'client', 1)")
-    convert()
-
-    runs = NodeRunTable(database)
-    assert runs.is_forgotten("a") == is_refused
-    assert runs.data_versions.get_used("a") == UsedVersion(1, "ab")
 
 
 @pytest.mark.parametrize(

@@ -89,7 +89,7 @@ def check_hub(expected: Table, home: str, address: str, breaks: Breaks) -> None:
 
 
 def check_nodes(expected: Table, breaks: Breaks) -> None:
-    """Start the nodes beside a running hub, and check that unfinished runs continue and new ones start."""
+    """Start the nodes beside a running hub, and check that unfinished runs have ended and new ones start."""
     # A plan file gets today's defaults and so another digest, which an owner who lists digests has to admit anew.
     for settings in Path("homes").glob("*/node.toml"):
         write_text(settings, re.sub(r"(?m)^(plan_)?digests = .*\n", "", settings.read_text(encoding="utf-8")))
@@ -98,12 +98,8 @@ def check_nodes(expected: Table, breaks: Breaks) -> None:
         with breaks.step("homes/north: the model of the run 'at a node'"):
             _check_fetch(expected["at a node"], "homes/north")
 
-        under_way = expected["under way"]["view"]
-        if get_run(under_way["run"])["cause"] == ENDED_BY_UPGRADE:
-            with breaks.step("the run 'under way', which the upgrade has ended"):
-                _check_ended(under_way)
-        else:
-            _check_unfinished_runs(expected, breaks)
+        with breaks.step("the run 'under way', which the upgrade has ended"):
+            _check_ended(expected["under way"]["view"])
 
         with breaks.step("a new run of a stored plan file"):
             _check_completes(_submit("federated.toml"))
@@ -124,22 +120,11 @@ def check_nodes(expected: Table, breaks: Breaks) -> None:
             check_fleet(expected["fleet"], breaks)
 
 
-def _check_unfinished_runs(expected: Table, breaks: Breaks) -> None:
-    with breaks.step("the run 'under way'"):
-        _check_continues(expected["under way"]["view"])
-
-    with breaks.step("the run 'waiting', whose nodes were busy"):
-        _check_completes(expected["waiting"]["view"]["run"])
-
-    with breaks.step("the run 'stopped': resume"):
-        view = expected["stopped"]["view"]
-        require_same({"run": view["run"]}, ask_json("resume", view["run"], "--home", "homes/ada"))
-        _check_continues(view)
-
-
 def _check_ended(stored_view: Table) -> None:
-    """Check that a run keeps its records and its last model, and that resuming it starts another run."""
+    """Check that a run keeps its records and its last model."""
     run = stored_view["run"]
+    require_same(ENDED_BY_UPGRADE, get_run(run)["cause"], "cause")
+
     folder = Path(tempfile.mkdtemp(dir="fetched"), "run")
     with contextlib.suppress(Broken):  # the exit code says that the run has not completed
         run_command("fetch", run, "--out", folder, "--home", "homes/ada")
@@ -147,10 +132,6 @@ def _check_ended(stored_view: Table) -> None:
     fetched = hs.read_run(folder)
     require_same(True, fetched.records[-1].round >= stored_view["round"], "whether it has its last round")
     require_same(True, fetched.params.size > 0, "whether it has a model")
-
-    restarted = ask_json("resume", run, "--home", "homes/ada")["run"]
-    run_command("stop", restarted, "--home", "homes/ada")
-    require_same(True, restarted != run, "whether it has restarted as another run")
 
 
 def _check_backups(expected: Table, breaks: Breaks) -> None:
@@ -194,20 +175,6 @@ def _check_answered_rows(answer: Table) -> None:
 def _check_completes(run: str) -> None:
     view = wait_for_run(run)
     require_same("completed", view["status"], f"status ({view['cause']})")
-
-
-def _check_continues(stored_view: Table) -> None:
-    """Check that a long run continues without restarting from round 1; then stop it."""
-    run = stored_view["run"]
-    try:
-        view = wait_for_run(run, round=stored_view["round"] + 5)
-        require_same("running", view["status"], f"status ({view['cause']})")
-    finally:
-        with contextlib.suppress(Broken):
-            run_command("stop", run, "--home", "homes/ada")
-
-    rounds = [event.get("round") for event in ask_json("logs", run, "--home", "homes/ada")]
-    require_same(1, rounds.count(1), "how often it made round 1")
 
 
 def _check_fetch(expected: Table, home: str) -> None:

@@ -17,7 +17,7 @@ from hansa.deployment.audit_log import reader
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.identity import Credentials
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Database, Mailbox, NodeRunTable, RunTable
+from hansa.deployment.store import Database, Mailbox, RunTable
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 from hansa.errors import AuditError, HansaError, StoreError
 from hansa.migrations.home import unfinished_runs
@@ -130,17 +130,6 @@ def test_hub_ends_an_active_run_and_tells_its_nodes(hub, expected):
         assert (record.status, record.cause, record.anew) == ("stopped", unfinished_runs.CAUSE, True)
         assert record.described.cast == {"north": "client", "south": "client", "server": "server"}
         assert database.read("SELECT peer, tag FROM outbox") == [(n, "hansa.control.end/1") for n in ("north", "south")]
-
-
-def test_node_refuses_a_later_attempt_at_an_active_run_but_keeps_its_completed_ones(node, expected):
-    upgrade_home(node, NOW)
-    with contextlib.closing(Database(node / "node.db")) as database:
-        convert_rows(database, Mailbox(database, Spool(node / "spool")), NOW)
-
-        table = NodeRunTable(database)
-        assert table.is_forgotten(expected["under way"]["view"]["run"])
-        assert not table.is_forgotten(expected["at a node"]["view"]["run"])
-        assert table.results(expected["at a node"]["view"]["run"])
 
 
 @pytest.mark.parametrize(("version", "log"), [(4, "kept"), (8, "kept"), (8, "moved"), (8, "replaced"), (8, "put back")])

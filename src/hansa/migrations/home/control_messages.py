@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from hansa.core.message import Message, decode, fields_of, from_fields, open_fields, tag_in
+from hansa.core.message import Message, decode, from_fields, open_fields, tag_in
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import MalformedMessage
@@ -61,11 +61,6 @@ def read_description(frame: bytes) -> Described:
         row_dependence=described.row_dependence or infer_row_dependence(described),
         statement=None if described.statement is None else upgrade_statement(described.statement),
     )
-
-
-def is_described_before_0_6(frame: bytes) -> bool:
-    """Return whether a release before 0.6.0 wrote a stored description, which then has no ``row_dependence``."""
-    return "row_dependence" not in fields_of(frame)
 
 
 def _read[M: Message](

@@ -40,16 +40,12 @@ def convert_rows(database: Database, mailbox: Mailbox, now: float) -> None:
         return
 
     with database.transaction():
-        # Only the stored forms tell which release began a run.
-        outdated_runs = unfinished_runs.list_outdated(database)
-
         _convert_messages(database)
         _add_codes(database)
-        _add_used_versions(database)
         _mark_replace_one_expenses(database)
         _reword_standing_approvals(database)
         withdraw_retired_messages(database, mailbox)
-        unfinished_runs.end_outdated(database, mailbox, outdated_runs, now)
+        unfinished_runs.end_unfinished(database, mailbox, now)
         database.write("DELETE FROM pending_conversions WHERE name = ?", _CONVERSION)
 
 
@@ -93,22 +89,6 @@ def _add_codes(database: Database) -> None:
             event = reasons.upgrade_event(Event(*row))
             statement = "UPDATE events SET data = ?, detail = ? WHERE number = ?"
             database.write(statement, event.progress, event.detail, event.number)
-
-
-def _add_used_versions(database: Database) -> None:
-    """Record on which version of its data each run has computed. Up to 0.5.0, only the bound version was stored."""
-    for run, encoded in database.read("SELECT run, bound FROM data_versions"):
-        with suppress(msgspec.DecodeError, LookupError, TypeError):
-            bound = msgspec.json.decode(encoded)
-            has_begun = database.read("SELECT 1 FROM programs WHERE run = ? AND (live = 1 OR time > 0)", run)
-            if "used" in bound or not has_begun:
-                continue
-
-            # If a resumed run has had two versions, its state may stem from either.
-            is_unknown = bound["attempt"] > 1 and bool(bound.get("previous"))
-            fingerprint = "" if is_unknown else bound["version"]["fingerprint"]
-            bound["used"] = {"attempt": bound["attempt"], "fingerprint": fingerprint}
-            database.write("UPDATE data_versions SET bound = ? WHERE run = ?", msgspec.json.encode(bound), run)
 
 
 def _mark_replace_one_expenses(database: Database) -> None:

@@ -228,7 +228,9 @@ MIGRATIONS: Final[Sequence[str]] = (
     # A row asks the next start for a conversion that SQL cannot express; see hansa.migrations.home.rows.
     """
     CREATE TABLE pending_conversions (name TEXT PRIMARY KEY);
-    INSERT INTO pending_conversions VALUES ('rows');
+    INSERT INTO pending_conversions (name) SELECT 'rows'
+        WHERE EXISTS (SELECT 1 FROM runs) OR EXISTS (SELECT 1 FROM node_runs) OR EXISTS (SELECT 1 FROM outbox)
+        OR EXISTS (SELECT 1 FROM standing_approvals);
     """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
