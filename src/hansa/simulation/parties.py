@@ -134,6 +134,7 @@ def build_federation(
     *,
     query_data: Mapping[str, FederatedData] = {},
     checker: OutputChecker | None = None,
+    digest: str = "",
 ) -> Federation:
     """Build the federation that runs a plan.
 
@@ -143,6 +144,7 @@ def build_federation(
         public: public examples held by all parties, or None.
         query_data: the result of :func:`~hansa.simulation.plan_data.select_query_data`.
         checker: as in :class:`Federation`.
+        digest: the run's digest, if it is not the plan's.
 
     Raises:
         PlanError: a data owner's name collides with the name of a single-party role.
@@ -171,7 +173,7 @@ def build_federation(
             indicator_groups=list_indicator_groups(population.recipe),
         )
 
-    agreement = sha256(f"{plan.digest}/simulation".encode()).digest()
+    agreement = sha256(f"{digest or plan.digest}/simulation".encode()).digest()
     return Federation(roles, rosters, data, central, by_party, agreement, public, query_data, checker, plan)
 
 

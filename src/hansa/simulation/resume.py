@@ -98,6 +98,17 @@ class Resumption:
         return remedy
 
     @cached_property
+    def digest(self) -> str:
+        """The digest with which the run continues. Its checkpoint holds signatures on the recorded one.
+
+        A run whose stopping rule has changed is another plan's, and so gets that plan's digest.
+        """
+        before, after = self._spell_out_plans(self._recorded, self.manifest)
+        if before.differences(after).keys() & set(STOPPING):
+            return self.plan.digest
+        return str(self._saved.status["digest"])
+
+    @cached_property
     def manifest(self) -> Manifest:
         """The manifest with which the run continues.
 

@@ -203,6 +203,11 @@ class Session:
         if self._trains_here:
             check_device(self.plan.learner)
 
+    @property
+    def _digest(self) -> str:
+        """The digest that identifies the run."""
+        return self.plan.digest if self.resumption is None else self.resumption.digest
+
     def _name_gpus(self) -> str:
         """Return the names of the GPUs on which the learner trains; empty if it uses none."""
         if not self._trains_here or "torch" not in sys.modules:
@@ -321,6 +326,7 @@ class Session:
             self.public,
             query_data=query_data,
             checker=self.determinants.checker,
+            digest=self._digest,
         )
         for name in (*settings.record, *self.owner_requests):
             if not any(name in roster for roster in parties.rosters.values()):
@@ -404,7 +410,7 @@ class Session:
         info = RunInfo(
             name=self.plan.name,
             plan=format_resolved(self.plan),
-            digest=self.plan.digest,
+            digest=self._digest,
             learned_codebook=list_setup_entries(self.plan),
             rounds=None if self.plan.protocol.driver else self.plan.protocol.terms().last,  # a driver has only a limit
             parties=n_parties,
