@@ -182,7 +182,7 @@ class Analysis(Protocol):
         record_level_dp: the row-level DP noise that each party adds to its local sums; None for exact answers.
         max_abs_sum: a strict bound on the magnitude of any local sum. Secure aggregation encodes this range in 96 bits, so
             its sums are as precise as plaintext ones. At the default, built-in queries use a range of their own.
-        tight_noise: whether ``record_level_dp`` adds the smallest noise that meets its budget, as with ``defaults = "0.8"``.
+        tight_noise: whether ``record_level_dp`` adds the smallest noise that meets its budget. In a plan, it does by default.
         rare_terms: what a model does with a flag, a level or a part of an interaction that fewer than ``min_rows`` people
             have. ``"refuse"`` withholds the fit and names all such terms. With ``"omit"``, each fit keeps all people, omits
             its rare flags, and counts a rare level as the most frequent one. That changes the estimate, so a remark says so.
@@ -230,7 +230,6 @@ class Analysis(Protocol):
                 check_shard=self.check_shard,
                 outline_outputs=self.outline_outputs,
                 list_row_sets=self.list_row_sets,
-                list_refusal_warnings=self.list_refusal_warnings,
             ),
         )
 
@@ -299,22 +298,6 @@ class Analysis(Protocol):
         return (
             "The query reveals values of single rows, such as event times, despite min_rows and secure aggregation.",
         )
-
-    def list_refusal_warnings(self) -> list[str]:
-        """Return why nodes would refuse a query that a simulation answers; nothing if ``min_rows = 1`` asks for single rows."""
-        if self.min_rows == 1 or not self._query.exposes_rows:
-            return []
-
-        subject = "the query"
-        if isinstance(self.query, Study):
-            names = [repr(name) for name, query in self.query.analyses.items() if query.resolve().exposes_rows]
-            subject = f"the study's {' and '.join(names)}"
-
-        warning = (
-            f"nodes refuse this plan unless their policy has min_rows = 1, because {subject} would reveal values of single"
-            ' rows; give a survival query a grid, and a Cox query either strata = "site" or a grid without robust or cluster'
-        )
-        return [warning]
 
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:

@@ -27,6 +27,9 @@ MethodChoice = str | Protocol | Callable[..., Protocol]
 
 _TABLES: Final = ("protocol", "learner", "aggregation", "privacy")
 
+_AS_PUBLISHED: Final = {"standardize": "none", "missing": "error"}
+"""Each data set is already prepared as in its source, so the sites must not agree on further scales."""
+
 _BUDGET_AND_MODEL: Final = (
     "protocol.rounds",
     "protocol.cohort",
@@ -102,8 +105,9 @@ def build_plan(
         # Several algorithms reject momentum. They run without it, and the result lists that with their hyperparameters.
         plan = _build_plan_of_choice(benchmark, protocol, {**benchmark.plain_sgd, **changes}, reduced)
 
+    # The stages get their defaults too, so that a secure sum weights the clients as the published mean does.
     if aggregation is not None:
-        plan = replace(plan, aggregation=aggregation)
+        plan = replace(plan, aggregation=aggregation, is_resolved=False)
 
     if "learner" not in plan.protocol.uses:
         raise ConfigError(f"the protocol must train the benchmark's model, but {_name(plan.protocol)} uses no learner")
@@ -138,6 +142,7 @@ def _build_named_plan(benchmark: Benchmark, protocol_name: str, changes: Mapping
         "name": benchmark.name,
         "protocol": {"name": name, **accepted},
         "learner": {"name": "torch", **copy.deepcopy(dict(benchmark.learner))},
+        "preparation": dict(_AS_PUBLISHED),
     }
     overrides = []
     for path, value in {**benchmark.methods.get(name, Method()).settings, **changes}.items():

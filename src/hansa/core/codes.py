@@ -16,7 +16,7 @@ import msgspec
 class Code(msgspec.Struct, frozen=True, tag_field="code"):
     """The base class of codes. A subclass names its code with ``tag=``, and renders its sentence in ``__str__``.
 
-    Codes are stored and sent to other releases, so a released code keeps its name and its fields. It may gain a field
+    Codes are stored, so a released code keeps its name and its fields. It may gain a field
     with a default, because readers ignore the fields that they do not know.
     """
 

@@ -18,7 +18,6 @@ import numpy.typing as npt
 
 from hansa.core import fitted_steps
 from hansa.core.disclosure import OutputChecker
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.site import Site
 from hansa.core.table import Table
 from hansa.core.tensor import Array
@@ -580,8 +579,8 @@ def suggest_remedy(step: str) -> str:
         return "list the column's categories in a codebook"
     if step.startswith(fitted_steps.MEAN_IMPUTATION):
         return (
-            "give every numeric column a fill in a codebook, even one without missing values, or use missing=drop. With"
-            f' defaults = "{LATEST_EDITION}", a public range serves as both fill and scale, as in age = {{ range = [18, 100] }}'
+            "give every numeric column a fill in a codebook, even one without missing values, or use missing=drop. In a"
+            " plan's [codebook], a public range serves as both fill and scale, as in age = { range = [18, 100] }"
         )
     if step.startswith(fitted_steps.STANDARDIZATION):
         return "remove it, and give each numeric column a mean and a std in a codebook instead"

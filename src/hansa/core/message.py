@@ -187,7 +187,7 @@ def decode(
         frame: one complete frame. The result's tensors are read-only views into it.
         kinds: the message class or classes to accept.
         max_bytes: the frame size limit.
-        own: whether this machine stored the frame itself, possibly with an earlier version. This skips the check for
+        own: whether this machine stored the frame itself. This skips the check for
             canonical form, so that fields added since take their defaults.
 
     Raises:
@@ -230,7 +230,7 @@ def decode(
     try:
         message = msgspec.msgpack.Decoder(kind, ext_hook=reader.read, dec_hook=_decode_custom).decode(body)
         reader.finish()
-        if not own:  # a frame of an earlier version may lack newer fields, and would fail this check
+        if not own:  # a stored frame may lack newer fields, and would fail this check
             _check_canonical(body, message)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, OverflowError, TypeError, ValueError) as error:
         raise MalformedMessage(f"{kind.tag}: {error}") from None

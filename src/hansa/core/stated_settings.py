@@ -1,6 +1,6 @@
 """Records which settings a component was given, as opposed to those that it took from its class.
 
-``BoostedTrees()`` and ``BoostedTrees(learning_rate=0.1)`` are equal, but an edition of the defaults may choose another rate
+``BoostedTrees()`` and ``BoostedTrees(learning_rate=0.1)`` are equal, but a plan's defaults may choose another rate
 only for the first. The record is no field, so it has no part in comparisons, ``repr``, ``asdict`` or a plan's digest.
 
 ``dataclasses.replace`` needs special care, because it passes every field to the constructor: first the caller's keywords,

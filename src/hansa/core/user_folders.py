@@ -14,10 +14,10 @@ _CONTAINER_HOME: Final = "/var/lib/hansa"
 def get_default_home() -> Path:
     """Return the state directory of a user who names none."""
     if home := os.environ.get("HANSA_HOME"):
-        # Images before 0.5.0 set no HANSA_HOME, so a container's volume may have its home one level down.
-        former_home = Path(home, ".hansa")
-        if home == _CONTAINER_HOME and (former_home / "identity").exists() and not Path(home, "identity").exists():
-            return former_home
+        # A volume that a container used without HANSA_HOME has its home one level down.
+        nested_home = Path(home, ".hansa")
+        if home == _CONTAINER_HOME and (nested_home / "identity").exists() and not Path(home, "identity").exists():
+            return nested_home
         return Path(home)
 
     return _choose_folder(Path.home() / ".hansa", "home")

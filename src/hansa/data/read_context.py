@@ -36,7 +36,6 @@ class ReadContext:
         surveys: whether the table is read for a private setup; see :mod:`hansa.data.readers.derived.stand_ins`.
         digests_unscreened: whether a table's digest is taken before its screening. That depends on the codebook, which a
             private setup changes after the owner has approved the data.
-        falls_back_to_gaps: whether a table that cannot be encoded with its own options is encoded with ``missing=keep``.
         for_query: whether a table gets no features, so that no column is converted until a query reads it.
         prefers_features: with ``for_query``, whether a table still gets features if it can be encoded.
         allows_unlabelled: whether data without a target is encoded, as public data for distillation may have none.
@@ -56,7 +55,6 @@ class ReadContext:
     task: str = ""
     surveys: bool = False
     digests_unscreened: bool = False
-    falls_back_to_gaps: bool = False
     for_query: bool = False
     prefers_features: bool = False
     allows_unlabelled: bool = False
@@ -85,7 +83,6 @@ class ReadContext:
             task="",
             surveys=False,
             digests_unscreened=False,
-            falls_back_to_gaps=False,
             for_query=False,
             prefers_features=False,
             allows_unlabelled=False,

@@ -56,6 +56,7 @@ from hansa.data.readers.row_screening import screen_arrays
 from hansa.data.readers.torch_and_hf import convert_foreign, from_splits, is_foreign, load_foreign
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError, MissingExtra, nearest
+from hansa.plan.source_choices import keep_source_choices
 
 Reader = Callable[..., Any]
 
@@ -205,14 +206,19 @@ def _check_source(source: object, options: Mapping[str, Any]) -> _CheckedSource:
 
 
 def _load_table(checked: _CheckedSource, context: ReadContext) -> Loaded[Dataset]:
-    """Read a table source and build its dataset, with the options that a vertical study has for this party."""
+    """Read a table source and build its dataset, with the options that a plan's study has for this party."""
     study = checked.options.get("study")
-    if not isinstance(study, Study) or not study.is_vertical:
+    if not isinstance(study, Study):
         return build_dataset(read_raw_tables(_describe_table(checked, context), context), context)
 
-    options, planned = merge_party_options(checked.options, study, checked.name)
-    source = _describe_table(checked._replace(options=options), context)
-    source = replace(source, options=replace(source.options, planned=planned))
+    if study.is_vertical:
+        options, planned = merge_party_options(checked.options, study, checked.name)
+        source = _describe_table(checked._replace(options=options), context)
+        source = replace(source, options=replace(source.options, planned=planned))
+    else:
+        options = {**checked.options, "study": keep_source_choices(study, checked.options)}
+        source = _describe_table(checked._replace(options=options), context)
+
     dataset, report = build_dataset(read_raw_tables(source, context), context)
     return Loaded(replace(dataset, raw=replace(dataset.raw, study=study)), report)
 

@@ -1,7 +1,7 @@
 """What becomes of a simulation that a release before 0.8.0 began.
 
 Resuming replays each party's journal, which only the code that wrote it can do. Such a run therefore does not resume. It keeps
-its records, and its last model starts a new run.
+its records, and its last model starts a new run. The same holds for a training of 0.8.0 whose plan had no edition.
 """
 
 from __future__ import annotations
@@ -19,22 +19,27 @@ from hansa.core.learner import TreeLearner
 from hansa.errors import ConfigError, ResumeError
 from hansa.migrations import checkpoint
 from hansa.migrations.manifest import FIRST_FORMAT
+from hansa.migrations.stored_plan import trains_unprepared
 from hansa.plan import Plan
 
 
 def can_resume(folder: Path) -> bool:
-    """Return False if a release before 0.8.0 began the run in a folder. Any other obstacle is reported on resuming."""
+    """Return False if the run in a folder is of this kind. Any other obstacle is reported on resuming."""
     if not (folder / checkpoint.FILE).is_file():
         return True
 
+    try:
+        return _has_current_manifest(folder) and not trains_unprepared(read_tail(folder).plan)
+    except ConfigError:
+        return True
+
+
+def _has_current_manifest(folder: Path) -> bool:
     path = folder / "manifest.json"
     if not path.is_file():  # releases before 0.4.0 wrote none
         return False
 
-    try:
-        manifest = read_json_object(path)
-    except ConfigError:
-        return True
+    manifest = read_json_object(path)
 
     # In the first format, 0.8.0 marked the runs that it had begun itself.
     return manifest.get("format") != FIRST_FORMAT or manifest.get("predates_0_8") is False
@@ -49,6 +54,8 @@ def refuse(folder: Path, plan: Plan, command: Sequence[str]) -> ResumeError:
         command: the words of the command that simulates this plan as a new run.
     """
     cause = f"the run in {folder} cannot resume, because it has no manifest of Hansa 0.8.0 or later"
+    if _has_current_manifest(folder):
+        cause = f"the run in {folder} cannot resume, because its plan had no `defaults`, and every plan now gets them"
 
     path = folder / model_file.FILE
     if not path.is_file():

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from hansa.config.text_files import STRING_OR_COMMENT
-from hansa.config.toml import NONE, PLAN_FORMAT, parse_toml, to_toml
+from hansa.config.toml import NONE, PLAN_FORMAT, parse_toml, tables_of, to_toml
 from hansa.core.table.codebook_keys import to_file_keys
 from hansa.errors import ConfigError
 from hansa.migrations.settings_files import upgrade_plan
@@ -51,6 +51,21 @@ def upgrade_tables(tables: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(upgraded.get("codebook"), Mapping):
         upgraded["codebook"] = to_file_keys(upgraded["codebook"])
     return upgraded
+
+
+def trains_unprepared(text: str) -> bool:
+    """Return whether a stored plan trains at sites without a ``[preparation]``, as a plan without an edition did.
+
+    Its sites' bindings decided what each plan now decides, so its run would continue on other examples.
+
+    >>> trains_unprepared('protocol = { name = "fedavg" }\\nlearner = { name = "softmax" }')
+    True
+    """
+    match tables_of(upgrade_text(text)):
+        case {"preparation": _} | {"protocol": {"name": "fleet"}}:
+            return False
+        case tables:
+            return "learner" in tables
 
 
 def upgrade_learner(table: Any) -> Any:

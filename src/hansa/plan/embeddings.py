@@ -10,9 +10,7 @@ from hansa.config.checkpoints.names import format_pinned, split_digest
 from hansa.config.registry import PRETRAINED
 from hansa.config.source_strings import to_image_table
 from hansa.core.study import Study
-from hansa.core.study.embeddings import WHOLE_HINT
 from hansa.core.table.spelling import fold
-from hansa.errors import join_names
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.preparation import PlanParts, get_stated_options, list_names
 
@@ -55,15 +53,3 @@ def check_embeddings(plan: PlanParts) -> list[str]:
         for setting, names in named.items()
         if fold(column) in map(fold, names)
     ]
-
-
-def list_embedding_warnings(plan: PlanParts) -> list[str]:
-    """Return the warning for the submitter of a plan that leaves its backbones their crops and limits without saying so.
-
-    It follows from the plan alone, because whether a site has a long text is a fact about its rows.
-    """
-    if not plan.embeddings or plan.embed_whole is not None:
-        return []
-
-    columns = join_names([f"'{column}'" for column in plan.embeddings])
-    return [f"the backbone of {columns} may crop an image or cut a long text; {WHOLE_HINT}"]

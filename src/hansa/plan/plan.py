@@ -365,7 +365,7 @@ class Plan(RecordsSettings):
         # A pretrained network's features have about the scale of standardized ones.
         base = get_learner_facts(self.learner).frozen_base
         trained = self.learner if base is None else base.head
-        is_standardized = bool(self.preparation) and implements(trained, SupportsTargetScaling)
+        is_standardized = implements(trained, SupportsTargetScaling)
 
         # A budget for whole clients adds its own clipping, whose norm scales the noise.
         has_client_budget = getattr(self.privacy, "unit", "") == "client"

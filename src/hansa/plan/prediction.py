@@ -40,8 +40,7 @@ def derive_prediction_plan(training: Mapping[str, Any], name: str, run: str, *, 
     plan["inputs"] = {"model": f"run:{run}"}
     if training.get("codebook"):
         plan["codebook"] = training["codebook"]
-    if training.get("preparation"):  # such a plan leaves out the rows without an ID
-        plan["preparation"] = {"missing": AUTO}
+    plan["preparation"] = {"missing": AUTO}  # this leaves out the rows without an ID
 
     data = training.get("data", {})
     if data.get("roles"):

@@ -21,7 +21,7 @@ from hansa.errors import nearest
 from hansa.plan.data_spec import DataSpec
 
 AUTO: Final = "auto"
-"""The value of ``missing`` and ``standardize`` that leaves the choice to the learner."""
+"""The value of ``missing`` and ``standardize`` that leaves the choice to each site's source, or else to the learner."""
 ENCODING_OPTIONS: Final = ("drop", "encode", "categories", "drop_first", "missing", "standardize", "task")
 """The options that say how columns become features and targets."""
 OUTCOME_OPTIONS: Final = ("task", "threshold", "positive_class", "event", "event_value", "exposure")
@@ -100,7 +100,7 @@ def list_selecting_options(plan: PlanParts) -> dict[str, tuple[str, ...]]:
 
     They can set a few people apart as a cohort can, so an owner approves them as definitions.
     """
-    if not plan.preparation or not prepares_examples(plan.protocol):
+    if not prepares_examples(plan.protocol):
         return {}
 
     selecting: dict[str, tuple[str, ...]] = {}
@@ -136,8 +136,8 @@ def get_stated_options(plan: PlanParts) -> dict[str, Any]:
     """Return the modelling options that a plan states, in ``[preparation]`` or in its source."""
     options = read_source_options(plan.data)
     stated = {key: value for key, value in options.items() if key == "target" or key in OPTIONS}
-    former_target = str(stated.get("target", ""))
-    is_replaced = bool(former_target) and plan.study.replaces_target(former_target)
+    source_target = str(stated.get("target", ""))
+    is_replaced = bool(source_target) and plan.study.replaces_target(source_target)
     if is_replaced:
         stated = {key: value for key, value in stated.items() if key not in OUTCOME_OPTIONS}
 
@@ -146,9 +146,9 @@ def get_stated_options(plan: PlanParts) -> dict[str, Any]:
     stated = {key: value for key, value in stated.items() if key not in MODEL_SETTINGS}
 
     # A source's own target is never a feature, so it must not become one at a node whose binding names none.
-    is_among_targets = fold(former_target) in map(fold, plan.study.targets)
+    is_among_targets = fold(source_target) in map(fold, plan.study.targets)
     if is_replaced and plan.study.predicted and not plan.features and not is_among_targets:
-        dropped.append(former_target)
+        dropped.append(source_target)
     return stated | {"drop": dropped} if dropped else stated
 
 
@@ -188,12 +188,23 @@ def resolve_options(plan: PlanParts) -> dict[str, Any]:
 
     options = get_stated_options(plan)
     agreed = plan.protocol.scaling_request  # the model itself applies what the sites agree on
-    if agreed.imputes or options.get("missing") == AUTO:
-        options["missing"] = "keep" if agreed.imputes or isinstance(plan.learner, TreeLearner) else "mean"
-    is_scale_free = isinstance(plan.learner, TreeLearner) and options.get("standardize") == "global"
+    has_trees = isinstance(plan.learner, TreeLearner)
+
+    is_scale_free = has_trees and options.get("standardize") == "global"
     if agreed.standardizes or is_scale_free or options.get("standardize") == AUTO:
         options["standardize"] = "none"
+
+    if agreed.imputes or options.get("missing") == AUTO:
+        model_takes_gaps = agreed.imputes or has_trees or scores_encoded_model(plan)
+        needs_every_value = options.get("standardize") == "party"
+        options["missing"] = "keep" if model_takes_gaps and not needs_every_value else "mean"
     return options
+
+
+def scores_encoded_model(plan: PlanParts) -> bool:
+    """Return whether the plan scores a finished model whose own preprocessor encodes the sites' rows."""
+    scored_model = get_protocol_facts(plan.protocol).scored_model
+    return scored_model is not None and bool(scored_model.signature)
 
 
 def adapt_to_outcome(plan: PlanParts) -> Learner:
@@ -220,8 +231,6 @@ def _adapt_loss(plan: PlanParts) -> Learner:
         loss = "cox"
     elif options.get("exposure"):
         loss = "poisson"
-    elif plan.preparation and options.get("task") == "regression":  # earlier releases read 0 and 1 as classes even then
-        loss = "squared_error"
     else:
         return learner
 

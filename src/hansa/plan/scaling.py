@@ -26,7 +26,7 @@ def adapt_to_scaling(plan: PlanParts) -> dict[str, Any]:
         PlanError: a regression under differential privacy lacks a public scale for its target.
     """
     trains_on_table = "learner" in plan.protocol.uses and may_read_table(plan.data)
-    if not plan.preparation or not trains_on_table or isinstance(plan.learner, TreeLearner):
+    if not trains_on_table or isinstance(plan.learner, TreeLearner):
         return {"protocol": plan.protocol.with_scaling(ScalingRequest())}
 
     options = get_stated_options(plan)

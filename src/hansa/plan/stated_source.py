@@ -105,7 +105,7 @@ def find_stated_source(plan: Plan) -> StatedSource | None:
         code=code,
         options=shared,
         by_site=by_site,
-        in_study=tuple(resolved) if plan.preparation and source.is_table else (),
+        in_study=tuple(resolved) if source.is_table else (),
         target=plan.target,
         trains=trains,
     )

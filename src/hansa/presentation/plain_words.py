@@ -1,7 +1,7 @@
 """Rewords remarks and refusals for a reader who has not seen the plan.
 
 A remark has two readers. A co-author must learn how it qualifies a number, and the analyst also which setting changes that.
-Answers keep the analyst's text, which may come from a stored run or a machine of another release. This module derives the
+Answers keep the analyst's text, which may come from a stored run. This module derives the
 co-author's from it, clause by clause: it leaves out advice, and puts each setting into words. A clause that states a fact
 is never left out, so an unknown remark stays visible.
 """

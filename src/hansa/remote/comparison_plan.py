@@ -214,7 +214,7 @@ def _explain_overlap(model: FinishedModel, other: FinishedModel, *, is_data_unch
     # Second, that rule must have chosen the same rows, although the plans may select different rows and columns.
     # A plan that drops incomplete rows keeps other rows when it reads other features.
     has_same_features = _list_features(model) == _list_features(other)
-    drops_rows = _drops_incomplete_rows(training) or _drops_incomplete_rows(other_training)
+    drops_rows = _drops_incomplete_rows(model) or _drops_incomplete_rows(other)
     has_same_rows = training.cohort == other_training.cohort and (has_same_features or not drops_rows)
 
     if split.kind == "time":
@@ -269,8 +269,12 @@ def _get_split(training: Plan) -> _Split:
     )
 
 
-def _drops_incomplete_rows(training: Plan) -> bool:
-    return get_stated_options(training).get("missing") == "drop"
+def _drops_incomplete_rows(model: FinishedModel) -> bool:
+    """Return whether a training left out incomplete rows, as its plan or its sites' own sources asked."""
+    recipe = model.artifact.signature.recipe
+    is_dropped_by_sources = recipe.get("reading", {}).get("missing") == "drop" and not recipe.get("imputes_partly")
+    is_dropped_by_plan = model.training is not None and get_stated_options(model.training).get("missing") == "drop"
+    return is_dropped_by_plan or is_dropped_by_sources
 
 
 def _list_features(model: FinishedModel) -> list[str]:

@@ -31,6 +31,7 @@ from hansa.errors import ConfigError
 from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
 from hansa.plan import Plan
 from hansa.plan.preparation import (
+    AUTO,
     BENDS,
     NON_NEGATIVE,
     get_stated_options,
@@ -87,9 +88,9 @@ class FinishedModel:
     def has_repeatable_split(self) -> bool:
         """Whether the evaluation can hold out the same rows as the training did, provided that the table is unchanged.
 
-        This is not certain if a secret or a cross-validation fold chose the held-out rows, if the owners' bindings
-        decided which incomplete rows to drop, or if the training continued an earlier run that held out other rows. It
-        is also false for a model that was refitted on all rows.
+        This is not certain if a secret or a cross-validation fold chose the held-out rows, if the stored plan does
+        not say how the sites prepared their rows, or if the training continued an earlier run that held out other rows.
+        It is also false for a model that was refitted on all rows.
         """
         plan = self.training
         if plan is None or plan.dp_unit or plan.held_out is not None or plan.inputs or self.has_refit:
@@ -149,7 +150,7 @@ def _require_table_model(artifact: ModelArtifact) -> ModelArtifact:
         )
     if not signature.recipe:
         raise ConfigError(
-            "the model records no columns of a table, because it reads none or an early release stored it; run cross_site with"
+            "the model's file records no columns of a table; run cross_site with"
             " local_models = false, and name the model under [inputs]"
         )
     return artifact
@@ -300,12 +301,11 @@ def _choose_preparation(model: FinishedModel, study: Study) -> dict[str, Any]:
     """Return the training's ``[preparation]`` without the steps that a site would fit on its own rows."""
     training = model.training
     preparation = {} if training is None else dict(training.preparation)
-    drops_rows = training is not None and get_stated_options(training).get("missing") == "drop"
-    preparation |= {"missing": "drop" if drops_rows else "keep", "standardize": "none"}
+    preparation |= {"missing": "keep" if training is None else _choose_missing(training), "standardize": "none"}
 
     preparation.pop(NON_NEGATIVE, None)  # the model's learner has it
 
-    # The model applies its bends itself. The setting only keeps machines that lack them out of the run.
+    # The model applies its bends itself, so the setting follows the model and not its training's plan.
     preparation.pop(BENDS, None)
     if model.artifact.params.layout.bends:
         preparation[BENDS] = True
@@ -314,3 +314,14 @@ def _choose_preparation(model: FinishedModel, study: Study) -> dict[str, Any]:
     columns = list_columns(model.artifact.signature.recipe)
     categorical = [column.name for column in columns if column.categories and study.find_variable(column.name) is None]
     return preparation | {"encode": categorical} if categorical else preparation
+
+
+def _choose_missing(training: Plan) -> str:
+    """Return the value of ``missing`` with which each site leaves out the same incomplete rows as in the training."""
+    missing = get_stated_options(training).get("missing")
+
+    # Under "auto", each site's source has decided, except in a stored plan for tables that has no split_key.
+    has_overruled_sources = may_read_table(training.data) and "split_key" not in training.preparation
+    if missing == AUTO and not has_overruled_sources:
+        return AUTO
+    return "drop" if missing == "drop" else "keep"

@@ -14,7 +14,6 @@ from typing import Final, NamedTuple, final
 import numpy as np
 
 from hansa.config import registry
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.escaping import printable
 from hansa.core.examples import Examples, Shard
 from hansa.core.protocol import get_protocol_facts
@@ -31,8 +30,8 @@ from hansa.errors import HansaError, nearest
 from hansa.plan import Plan
 from hansa.plan.bad_class import check_bad_class
 from hansa.plan.bends import list_bend_warnings
-from hansa.plan.preparation import get_split_settings
 from hansa.plan.queries import has_queries, only_queries
+from hansa.plan.source_choices import list_source_choices
 from hansa.remote.study_columns import apply_request, list_missing_columns
 
 _PLACEHOLDERS: Final[Mapping[ColumnType, tuple[str, ...]]] = {
@@ -118,14 +117,8 @@ def check_plan(plan: Plan | None, request: Submit, nodes: Sequence[NodeEntry], *
 def _warn_of_source_options(plan: Plan) -> Iterator[str]:
     """Warn of the settings of a plan's ``[data]`` that nodes may neither apply nor refuse."""
     source = DataRequest.of(plan).source
-    if source is None:
-        return
-
-    if source.code and source.options:
+    if source is not None and source.code and source.options:
         yield f"the options {', '.join(source.options)} in the plan's [data] hold only at nodes that bind {source.code}"
-    if not plan.preparation:
-        for setting in get_split_settings(plan):
-            yield f'nodes take [data] {setting} from their bindings; with defaults = "{LATEST_EDITION}" they take it from the plan'
 
 
 def _list_named_machines(request: Submit) -> list[str]:
@@ -275,8 +268,11 @@ def _check_usability(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry
     private = [set(dataset.private or ()) for _, dataset in tables]
     private_everywhere = set.intersection(*private) if private else set()
 
+    # The catalogue does not tell standardize=party from global, which the sites' agreement replaces.
+    keeps_own_scales = "standardize=party" in list_source_choices(plan)
+
     for owner, dataset in tables:
-        if "statistics" in (dataset.private or ()) and "standardize" not in plan.preparation:
+        if "statistics" in (dataset.private or ()) and keeps_own_scales:
             remedy = "have the option removed, and set each column's mean and std in the plan's codebook"
             yield _Fault(owner, f"{prefix} the statistics of standardize stay there; {remedy}", is_certain=False)
 

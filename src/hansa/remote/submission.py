@@ -15,7 +15,6 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.deployment.wire.fleet_releases import FindServed, FleetModels
 from hansa.errors import ConfigError, NotAuthorized, PlanError, join_names
-from hansa.plan.embeddings import list_embedding_warnings
 from hansa.plan.fleet_services import LIST_SUBMISSION_NOTES
 from hansa.remote.coordinator import runs as coordinated_runs
 from hansa.remote.download import download
@@ -26,7 +25,7 @@ from hansa.remote.roster import fix_roster
 
 def list_plan_warnings(source: PlanSource) -> list[str]:
     """Return the warnings about the plan's own settings; none if this machine lacks a library to parse it."""
-    return [] if source.plan is None else [*check_options(source.plan), *list_embedding_warnings(source.plan)]
+    return [] if source.plan is None else check_options(source.plan)
 
 
 def check_source(credentials: Credentials, source: PlanSource) -> list[str]:

@@ -53,7 +53,7 @@ from hansa.data.readers.detection.record import get_formats, require_common_unit
 from hansa.data.site.group_persons import count_groups_as_persons
 from hansa.data.site.plan_source import use_pinned_tokenizer
 from hansa.data.site.preparation import split_and_convert
-from hansa.data.site.reading import adapt_to_survey, may_keep_gaps
+from hansa.data.site.reading import adapt_to_survey
 from hansa.data.site.request import DataRequest
 from hansa.data.sources import list_addresses, load_one, load_party, load_source
 from hansa.data.standardization import PooledMomentsWarning
@@ -119,13 +119,8 @@ def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:
     return data
 
 
-def is_rehearsal(plan: Plan, data: FederatedData) -> bool:
-    """Return whether a simulation stands for a run on nodes, because each of a few parties has a table of its own."""
-    return bool(plan.preparation) and has_site_tables(data)
-
-
 def has_site_tables(data: FederatedData) -> bool:
-    """Return whether each of a few parties has a table that no random partition has made."""
+    """Return whether each of a few parties has a table that no random partition has made, as nodes would."""
     partition = data.origin.partition
     is_drawn = partition is not None and partition.is_drawn
 
@@ -159,7 +154,7 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
 
     addresses = _list_site_addresses(spec)
     resolved = {name: _resolve_paths(plan, address) for name, address in addresses.items()}
-    if plan.preparation and not spec.sites and spec.partition is None and spec.parties is None:
+    if not spec.sites and spec.partition is None and spec.parties is None:
         resolved = list_addresses(*_resolve_paths(plan, Address(spec.parsed_source, spec.options)))
     if "" not in resolved and can_rehearse(plan, resolved):
         return _read_sites(plan, resolved, spec.test, spec.seed, NEW_NODE_CHECKER.min_rows)
@@ -298,11 +293,11 @@ def _load_sites(plan: Plan, spec: DataSpec, addresses: Mapping[str, Address]) ->
 
 
 def can_rehearse(plan: Plan, addresses: Mapping[str, Address]) -> bool:
-    """Return whether a plan decides how tables become examples, and these are a few sites' own tables."""
+    """Return whether a plan is for nodes and horizontal, and these are a few sites' own tables."""
     sources = [address.source for address in addresses.values() if isinstance(address.source, Source)]
     are_tables = all(source.is_table for source in sources)
     is_for_nodes = not is_vertical(plan.protocol) and not plan.protocol.terms().has_devices
-    return bool(plan.preparation) and is_for_nodes and are_tables and 0 < len(addresses) <= MAX_SITES
+    return is_for_nodes and are_tables and 0 < len(addresses) <= MAX_SITES
 
 
 def prepare_sites(plan: Plan, data: FederatedData, min_rows: int | None = None) -> FederatedData:
@@ -600,15 +595,13 @@ def read_source(
     """Read a data source, resolving relative paths against the plan's folder."""
     source, options = _resolve_paths(plan, Address(source, options))
     options = add_plan_codebook(source, options, plan.codebook)
-    request = DataRequest.of(plan, role)
-    options = add_plan_study(source, options, request.study)
+    options = add_plan_study(source, options, DataRequest.of(plan, role).study)
 
     if scratch is not None:
         streamed = parquet_streaming.load(source, options, scratch, context)
         if streamed is not None:
             return Loaded(streamed, ReadReport())
 
-    context = replace(context, falls_back_to_gaps=may_keep_gaps(Address(source, options), request))
     return read(source, options, context)
 
 

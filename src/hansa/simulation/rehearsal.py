@@ -15,7 +15,6 @@ from hansa.config import schema
 from hansa.config.built_in_entries import OFFLINE_NODE
 from hansa.core.disclosure import OutputChecker
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.round_notes import RoundNote, Topic
 from hansa.core.study.definitions import fold_name
 from hansa.data import FederatedData
@@ -29,10 +28,9 @@ from hansa.presentation.incomplete_answers import states_omission
 from hansa.presentation.plain_words import CHECK_CODING, drop_advice
 from hansa.simulation.engine.scheduler import Failure
 from hansa.simulation.estimates import list_estimates
-from hansa.simulation.plan_data import MAX_SITES, has_site_tables, is_rehearsal, list_queried_columns
+from hansa.simulation.plan_data import MAX_SITES, has_site_tables, list_queried_columns
 from hansa.simulation.settings import Simulation
 
-_HINT: Final = f'hint: nodes apply further rules; add defaults = "{LATEST_EDITION}" to the plan to rehearse them'
 _MAX_DRAWN_SITES: Final = 10
 _MIN_ROWS: Final = "min_rows"
 """The setting that a remark names if the output checker has changed a result."""
@@ -91,7 +89,7 @@ def open_given_node(plan: Plan, settings: Simulation) -> Node | None:
 
 def choose_checker(plan: Plan, data: FederatedData, node: Node | None) -> OutputChecker | None:
     """Return the output checker of each simulated site: the given node's, a new node's in a rehearsal, or none."""
-    if node is None and not is_rehearsal(plan, data):
+    if node is None and not has_site_tables(data):
         return None
 
     # An obstacle of the policy is named at the end and does not stop the run, but the checker enforces this one too.
@@ -170,11 +168,9 @@ class Rehearsal:
         # Dealing one source out to many clients is research, which should not wait for a node's modules to load.
         is_research = self.plan.data is not None and (self.plan.data.parties or 0) > _MAX_DRAWN_SITES
         is_cross_silo = not is_research and sum(map(len, self.role_data.values())) <= MAX_SITES
-        if self.follows_rules or (self.plan.preparation and is_cross_silo):
+        if self.follows_rules or is_cross_silo:
             return self
-
-        hints = (_HINT,) if all(map(has_site_tables, self.role_data.values())) else ()
-        return (*self._compare_with_deadline(only_risks=True), *hints)
+        return self._compare_with_deadline(only_risks=True)
 
     def _compare_with_deadline(self, *, only_risks: bool) -> tuple[str, ...]:
         """Return a line on whether nodes would meet the plan's deadline. On the virtual clock, computing takes no time."""

@@ -59,7 +59,7 @@ class Simulation:
             With faults, devices, over-selection, several aggregators or a driver, only ``secure_sum`` and
             ``secure_groups`` can be emulated. Privacy audits, fleets and vertical protocols ignore the setting.
         node: a ``node.toml`` whose policy and disclosure rules every party follows, relative to the plan's folder. Without
-            one, a plan with ``defaults = "0.8"`` on sites' tables follows those of a new node.
+            one, a plan on sites' tables follows those of a new node.
     """
 
     workers: int = 1

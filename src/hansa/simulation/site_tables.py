@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 
@@ -43,6 +43,8 @@ from hansa.plan import Plan
 from hansa.plan.preparation import get_stated_options
 from hansa.simulation.private_setup import read_after_setup
 
+_UNDESCRIBED: Final = "the sites' columns are only numbered or have too many levels"
+
 
 def read_sites(plan: Plan, addresses: Mapping[str, Address], test: float, seed: int, min_rows: int) -> FederatedData:
     """Prepare each site's table for a plan, and return all of them in the encoding on which they agree.
@@ -73,6 +75,9 @@ def read_sites(plan: Plan, addresses: Mapping[str, Address], test: float, seed: 
 
     rare = {name: find_omitted_levels(site, min_rows) for name, site in sites.items()}
     shared = _describe_sites(sites, rare, min_people=None if request.dp_unit else min_rows)
+    if shared is None:
+        return _join_examples(_require_equal_encodings(sites), None, request, origin)
+
     schema = _agree_on_schema(shared)
     differences = compare_sites({name: _collect_values(site, shared[name]) for name, site in sites.items()})
     notes = explain_omitted_levels(_list_reduced_columns(schema, rare))
@@ -155,18 +160,29 @@ def _list_reduced_columns(schema: RunSchema, rare: Mapping[str, RareLevels]) -> 
 
 def _describe_sites(
     sites: Mapping[str, PreparedSite], rare: Mapping[str, RareLevels], min_people: int | None
-) -> dict[str, RunSchema]:
-    """Return what the sites would disclose of their tables."""
+) -> dict[str, RunSchema] | None:
+    """Return what the sites would disclose of their tables; None if some columns are only numbered or have too many levels."""
     shared = {}
     for name, site in sites.items():
         schema = describe_shared(site.binding, site.divided, omit_levels(site.divided, rare[name]), min_people)
         if schema is None:
-            raise DataError(
-                f"site '{name}' cannot describe its columns to the others, because they are only numbered or have too many"
-                " levels; name them, drop some, or remove defaults from the plan"
-            )
+            return None
         shared[name] = schema
     return shared
+
+
+def _require_equal_encodings(sites: Mapping[str, PreparedSite]) -> dict[str, Packed]:
+    """Return the examples of sites that have no schema on which to agree. A hub then requires the same encoding of all."""
+    encoded: dict[str, Any] = {name: site.examples for name, site in sites.items()}
+    first_name, first = next(iter(encoded.items()))
+    for name, examples in encoded.items():
+        if (examples.features, examples.classes, examples.codes) != (first.features, first.classes, first.codes):
+            raise DataError(
+                f"the sites '{first_name}' and '{name}' have other columns, levels or classes, and cannot agree on them"
+                " because their columns are only numbered or have too many levels; name them, drop some, or list the"
+                " levels in the plan's codebook"
+            )
+    return encoded
 
 
 def _agree_on_schema(shared: Mapping[str, RunSchema]) -> RunSchema:
@@ -188,7 +204,9 @@ def _find_named_sites(
     return find_site_features(answers)
 
 
-def _join_examples(sites: Mapping[str, Packed], schema: RunSchema, request: DataRequest, origin: Origin) -> Packed:
+def _join_examples(
+    sites: Mapping[str, Packed], schema: RunSchema | None, request: DataRequest, origin: Origin
+) -> Packed:
     """Put the sites' encoded examples into shared arrays, with the preprocessor that a fetched model would have."""
     parts = list(sites.values())
     first = parts[0]
@@ -226,7 +244,7 @@ def _join_examples(sites: Mapping[str, Packed], schema: RunSchema, request: Data
         offsets=np.cumsum([0, *(len(part.rows) for part in parts)]),
         train=train,
         names=tuple(sites),
-        classes=schema.classes.names if schema.classes and schema.classes.is_complete else first.classes,
+        classes=schema.classes.names if schema and schema.classes and schema.classes.is_complete else first.classes,
         features=tuple(features),
         mixed_by=max(part.mixed_by for part in parts),
         central=central,
@@ -245,18 +263,21 @@ def _join_row_values(by_site: Sequence[np.ndarray | None], parts: Sequence[Packe
     return np.concatenate(resized) if len(resized) == len(parts) else None
 
 
-def _describe_model(sites: Mapping[str, Packed], schema: RunSchema) -> tuple[Sequence[str], dict[str, Any], list[str]]:
+def _describe_model(
+    sites: Mapping[str, Packed], schema: RunSchema | None
+) -> tuple[Sequence[str], dict[str, Any], list[str]]:
     """Return the names of the model's features, its recipe, and what the model of a networked run could not do."""
     first = next(iter(sites.values()))
-    signature = build_signature(schema)
-    features: Sequence[str] = signature.features
-    recipe = signature.recipe
 
     # Whoever rehearses has the tables, so their model keeps what it needs to predict, even where a fetched one would not.
-    obstacle = explain_undisclosed(schema)
-    if obstacle:
-        features = first.features
-        recipe = {key: value for key, value in first.recipe.items() if key not in ("mean", "deviation")}
+    features: Sequence[str] = first.features
+    recipe = {key: value for key, value in first.recipe.items() if key not in ("mean", "deviation")}
+    obstacle = _UNDESCRIBED if schema is None else explain_undisclosed(schema)
+    if schema is not None and not obstacle:
+        signature = build_signature(schema)
+        features = signature.features
+        recipe = signature.recipe
+
     if first.standardize == "party":
         obstacle = obstacle or STATISTICS_STAY
         moments = {
@@ -265,7 +286,7 @@ def _describe_model(sites: Mapping[str, Packed], schema: RunSchema) -> tuple[Seq
         }
         recipe |= {"features": list(features), "parties": moments}
 
-    if obstacle:
+    if schema is None or obstacle:
         return features, recipe, [f"the fetched model cannot read a raw table, because {obstacle}"]
     return features, recipe, list_limits(schema)
 

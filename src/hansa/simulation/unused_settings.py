@@ -10,7 +10,6 @@ from typing import Final
 import numpy as np
 
 from hansa.core.capabilities import get_capabilities, get_stage_facts
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import LocalData
 from hansa.core.introspection import implements
 from hansa.core.learner.optional import SupportsTargetScaling
@@ -82,8 +81,6 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
         texts.append(
             "[preparation] non_negative has no effect, because only boosted_trees, linear and mlp support it; remove it"
         )
-    if not (plan.preparation or settings.node):  # otherwise the run ends with the verdict of a node
-        texts += get_protocol_facts(plan.protocol).analysis.list_refusal_warnings()
     texts += _check_role_settings(plan)
     texts += _check_vertical_study(plan, role_data)
     texts += _list_codebook_warnings(plan, role_data)
@@ -101,30 +98,13 @@ def _compare_sites(plan: Plan, data: FederatedData) -> list[str]:
     Raises:
         DataError: the codes of the outcome disagree, and the plan does not allow that.
     """
-    if not data.origin.addresses or len(data) > _MAX_CHECKED_PARTIES or not prepares_examples(plan.protocol):
+    differences = data.origin.differences
+    if differences is None or not prepares_examples(plan.protocol):
         return []
 
-    # Other simulations start faster without these modules.
-    from hansa.data.signature.comparison import EDITION_HINT, compare_sites
-    from hansa.data.signature.site_schema import get_target, has_schema
-    from hansa.data.signature.site_values import SiteValues
-
-    differences = data.origin.differences
-    if differences is None:  # a plan without an edition has read all tables together
-        if not has_schema(data):
-            return []
-        first_address = next(iter(data.origin.addresses.values()))
-        target = plan.target or get_target(data) or str(first_address.all_options.get("target", ""))
-        sites = {name: SiteValues.of_shard(data.shard(index), target) for index, name in enumerate(data.names)}
-        differences = compare_sites(sites)
-        if target in plan.codebook:
-            differences = differences._replace(outcome=())
-
-    if not differences.outcome:
-        return list(differences.columns)
-    if plan.require_same_classes:
+    if differences.outcome and plan.require_same_classes:
         raise DataError("\n".join([*differences.outcome, _SIMULATED_BINDING]))
-    return [*differences.outcome, EDITION_HINT, *differences.columns]
+    return [*differences.outcome, *differences.columns]
 
 
 def check_loaders(plan: Plan, data: object) -> None:
@@ -163,7 +143,7 @@ def _list_scale_warnings(plan: Plan, data: FederatedData) -> list[str]:
         columns = {f"the column '{name}'": x for name, x in zip(data.features, data.x[sample].T, strict=False)}
 
     has_scaled_target = request.target != UNSCALED or (is_agreed and implements(plan.learner, SupportsTargetScaling))
-    if plan.preparation and is_table and not (data.classes or plan.targets) and not has_scaled_target:
+    if is_table and not (data.classes or plan.targets) and not has_scaled_target:
         columns["the target"] = data.y[sample]
 
     magnitudes = {name: np.abs(np.nan_to_num(values)).mean(dtype=np.float64) for name, values in columns.items()}
@@ -177,10 +157,8 @@ def _list_scale_warnings(plan: Plan, data: FederatedData) -> list[str]:
         remedy = "set standardize=party"
     elif name == "the target":
         remedy = "predict a variable that divides it by its usual size"
-    elif plan.preparation or plan.dp_unit or not plan.protocol.agrees_on_scaling:
-        remedy = "the sites of this plan do not agree on scales, so give it a mean and a std in the codebook"
     else:
-        remedy = f'add defaults = "{LATEST_EDITION}" to the plan, and the sites agree on scales'
+        remedy = "the sites of this plan do not agree on scales, so give it a mean and a std in the codebook"
     return [f"gradient descent can lose much accuracy, because {name} has values near {magnitudes[name]:.1g}; {remedy}"]
 
 

@@ -1,9 +1,8 @@
 """Decides whether the rows of tables without an identifier are distinct enough to be held out by their content alone.
 
 A row's key decides whether it is held out. If many rows are equal, the key must include the site's name, or the sites would
-hold out the same rows. Otherwise the starter writes ``split_key = "auto"``, which hashes only the content, as earlier editions
-did. A simulation and the nodes then hold out the same rows whatever the files are called, and a new model can be compared with
-one of an earlier edition.
+hold out the same rows. Otherwise the starter writes ``split_key = "auto"``, which hashes only the content. A simulation
+and the nodes then hold out the same rows whatever the files are called.
 """
 
 from __future__ import annotations

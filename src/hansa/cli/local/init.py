@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 TEMPLATE = """\
 # Run this example with: hansa simulate {name}
 # For your own tables: hansa init --data 'sites/*.csv' --target COLUMN
-defaults = "0.8"
 name = "digits"
 purpose = "Try federated training on handwritten digits."
 seed = 7
@@ -64,7 +63,6 @@ baselines = true                  # also train each party alone, to see who gain
 PRIVATE_TEMPLATE = """\
 # Run this example of differential privacy with: hansa simulate {name}
 # For your own tables: hansa init --private --data 'sites/*.csv' --target COLUMN
-defaults = "0.8"
 name = "private-digits"
 purpose = "Try differentially private training on handwritten digits."
 seed = 7                          # seeds public randomness; DP noise is secret, and fresh in every deployed run

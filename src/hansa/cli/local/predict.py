@@ -17,7 +17,6 @@ from hansa.cli.output import Json, Quiet, emit, show_step, write
 from hansa.config.extras import NET, require, source_needs
 from hansa.config.source_strings import Source
 from hansa.core.csv_output import format_csv
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.introspection import get_field_values
 from hansa.core.plurals import format_count
 from hansa.data.readers.inference_rows import holds_images
@@ -181,10 +180,7 @@ def _warn_of_skipped(result: Predictions, signature: Signature) -> None:
     if signature.preparation or "embeddings" in signature.recipe:
         reason = "one of their inputs is missing or cannot be read"
     else:
-        reason = (
-            "the model cannot replace their missing values; fill them in, or train with"
-            f' defaults = "{LATEST_EDITION}" and without the option missing'
-        )
+        reason = "the model cannot replace their missing values; fill them in, or train without the option missing"
 
     skipped = result.values.count(None)
     if skipped:

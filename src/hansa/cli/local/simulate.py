@@ -29,7 +29,6 @@ from hansa.cli.plan_file import CodeFolder, Overrides, override_code, read_plan
 from hansa.config import registry
 from hansa.config.extras import require
 from hansa.config.toml import inline
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.embedding_progress import watch_progress
 from hansa.core.out_of_memory import is_out_of_memory
 from hansa.core.patterns.skipped_rounds import explain_untrained
@@ -225,7 +224,7 @@ def _check_data(plan: Plan, data: FederatedData) -> None:
     if is_undercounted and plan.protocol.terms().sampling == "uniform":
         hint(
             f'the budget counts {plan.protocol.terms().min_parties} of the {len(data)} parties; with population = "all",'
-            f' which defaults = "{LATEST_EDITION}" sets, it needs less noise'
+            " it needs less noise"
         )
 
     spec = plan.data

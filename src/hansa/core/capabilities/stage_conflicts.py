@@ -1,6 +1,6 @@
 """Conflicts between an algorithm and the aggregation's stages: over the clients' weights, and over changes to their updates.
 
-None of these conflicts is an error. Earlier releases ran such plans, and their run folders must still open.
+None of these conflicts is an error, because a stored run may have such a plan, and its folder must open.
 """
 
 from __future__ import annotations

@@ -44,10 +44,10 @@ class HasParams(Protocol):
 
 
 @runtime_checkable
-class _SupportsFormerNames(SupportsGivenLayout, Protocol):
+class _SupportsOtherNames(SupportsGivenLayout, Protocol):
     """A learner that also trains models whose tensors have other names than it gives them itself."""
 
-    def has_former_names(self, given: Params, fresh: Params) -> bool:
+    def has_other_names(self, given: Params, fresh: Params) -> bool:
         """Return whether ``given`` has such names, while ``fresh`` has the current ones."""
         ...
 
@@ -160,9 +160,9 @@ def _load_whole_model(party: str, earlier: Message, learner: Learner, fresh: Par
             )
 
     if (
-        isinstance(learner, _SupportsFormerNames)
+        isinstance(learner, _SupportsOtherNames)
         and isinstance(earlier, HasParams)
-        and learner.has_former_names(earlier.params, fresh)
+        and learner.has_other_names(earlier.params, fresh)
     ):
         return learner.adopt(earlier.params)
 

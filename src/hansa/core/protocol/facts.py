@@ -136,7 +136,6 @@ class AnalysisFacts:
             argument says that only the declared types may be used.
         outline_outputs: returns what the disclosure rules need before any data is read, given the columns' names.
         list_row_sets: returns a party's cohort, and the sets of its rows that the queries will use.
-        list_refusal_warnings: returns why nodes would refuse a query that a simulation answers.
     """
 
     list_subqueries: Callable[[], Sequence[object]] = field(default=tuple)
@@ -144,7 +143,6 @@ class AnalysisFacts:
     check_shard: Callable[[Shard, Aggregation[Any, Any], bool], Reading] | None = None
     outline_outputs: Callable[[Aggregation[Any, Any], Sequence[str]], Outline] | None = None
     list_row_sets: Callable[[Shard], tuple[Table, list[RowSet]]] | None = None
-    list_refusal_warnings: Callable[[], Sequence[str]] = field(default=tuple)
 
 
 class IdReview(typing.Protocol):
@@ -194,7 +192,7 @@ class FleetFacts:
 
     Args:
         population: the name under which the devices check in.
-        uses_dp: whether the run is differentially private, so that a plan without a budget gets its edition's.
+        uses_dp: whether the run is differentially private, so that a plan without a budget gets the default one.
         ships_preprocessing: whether the devices get the preprocessing together with their model.
     """
 

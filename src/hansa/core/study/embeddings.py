@@ -6,7 +6,6 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.study.definitions import Note, fold_name
 
 MAX_EMBEDDINGS: Final = 20
@@ -16,8 +15,6 @@ EMBEDDING_NORM: Final = 3.0
 If each feature had unit variance, hundreds of them would drown the other columns and a linear model's intercept: under
 a penalty, under DP's clipping, and at any learning rate that is stable. So sites centre these features, and do not scale them.
 """
-WHOLE_HINT: Final = f'a plan with defaults = "{LATEST_EDITION}" or embed_whole = true trains on all of it'
-"""The remedy for a backbone that reads only a part of an image or a text."""
 _FEATURE: Final = re.compile(r"(.+)\[\d+\]", re.DOTALL)
 
 

@@ -81,17 +81,9 @@ def _list_encodings(options: TableOptions, context: ReadContext) -> list[_Encodi
         study = replace(options.study, is_vertical=True).with_options({"missing": fallback})
         return [_Encoding(each, context) for each in (options, with_gaps, replace(with_gaps, study=study))]
 
-    purposes = [context]
     if context.for_query and context.prefers_features:
-        purposes.insert(0, replace(context, for_query=False))
-
-    # Keeping the gaps also adds levels and changes the screening, so it is only for a table that would otherwise fail.
-    encodings = []
-    for purpose in purposes:
-        encodings.append(_Encoding(options, purpose))
-        if purpose.falls_back_to_gaps:
-            encodings.append(_Encoding(replace(options, missing="keep"), replace(purpose, falls_back_to_gaps=False)))
-    return encodings
+        return [_Encoding(options, replace(context, for_query=False)), _Encoding(options, context)]
+    return [_Encoding(options, context)]
 
 
 def _try_encoding(raw: RawSource, encoding: _Encoding) -> Loaded[Dataset] | None:
@@ -104,8 +96,7 @@ def _try_encoding(raw: RawSource, encoding: _Encoding) -> Loaded[Dataset] | None
 
     # A table with ids records its error, and does not raise it.
     has_recorded_error = loaded.data.raw.source is not None and bool(loaded.data.raw.error)
-    may_fall_back = encoding.context.falls_back_to_gaps or encoding.options.planned.missing_fallback
-    return None if has_recorded_error and may_fall_back else loaded
+    return None if has_recorded_error and encoding.options.planned.missing_fallback else loaded
 
 
 def _screen(raw: RawSource, encoding: _Encoding) -> tuple[RawSource, ReadReport]:

@@ -45,6 +45,8 @@ from hansa.errors import DataError
 
 _MAX_LISTED: Final = 5
 _MAX_NAME_CHARS: Final = 60
+_BY_TOLERANCE: Final = ("error", "drop", "mean", "keep")
+"""The values of ``missing``. Each owner may choose one, and the model takes gaps if it has trained on some at any site."""
 _ENCODING_OPTIONS: Final = {"onehot": "categories=onehot", "drop_first": "drop_first", "ordinal": "categories=ordinal"}
 
 
@@ -131,6 +133,7 @@ class _Merger:
             target=target,
             variables=self._merge_variables(),
             encoding=encoding,
+            missing=max((schema.missing for schema in schemas), key=_BY_TOLERANCE.index),
             keeps_default_na=all(schema.keeps_default_na for schema in schemas),
             date_format=_get_only({schema.date_format for schema in schemas}),
         )

@@ -13,7 +13,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from hansa.config.toml import inline
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import Shard
 from hansa.core.model.scaling import UNSCALED, Scaling
 from hansa.core.table.run_schema import Differences
@@ -30,7 +29,6 @@ from hansa.data.signature.site_values import SiteValues, sample_numbers
 from hansa.errors import join_names
 
 _MAX_LISTED: Final = 6
-EDITION_HINT: Final = f'with defaults = "{LATEST_EDITION}", such codes stop a run before it trains'
 _CONVERT: Final = "if the units differ, convert the column in the site's column mapping"
 
 

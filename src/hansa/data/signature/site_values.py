@@ -18,7 +18,6 @@ from hansa.core.table.run_schema import RunSchema
 from hansa.core.tensor import Array
 from hansa.data.readers.detection.record import get_formats
 from hansa.data.signature.affine import Affine, ColumnCode, list_columns
-from hansa.data.signature.alignment import decode_categories
 
 _MAX_ROWS: Final = 10_000
 """The maximum number of rows to sample from a table."""
@@ -83,31 +82,13 @@ class SiteValues:
             columns=columns,
         )
 
-    @staticmethod
-    def of_shard(shard: Shard, target: str) -> SiteValues:
-        """Recover the values of a table from the examples that were encoded from it."""
-        levels = {}
-        for column, block in _read_columns(shard, are_categorical=True):
-            # A value that the codebook does not list has a code beyond the categories.
-            codes = np.unique(decode_categories(block[np.isfinite(block).all(axis=1)], column))
-            levels[column.name] = [column.categories[code] for code in codes if code < len(column.categories)]
-
-        labels = np.union1d(shard.train.y, shard.test.y).tolist() if shard.classes else []
-        return SiteValues(
-            target=target,
-            classes=[shard.classes[label] for label in labels],
-            levels=levels,
-            numbers=sample_numbers(shard, target),
-            columns=[target, *(shard.recipe or {}).get("columns", ())],
-        )
-
 
 def sample_numbers(shard: Shard, target: str) -> dict[str, Array]:
     """Return a sample of each numeric column's training values, with the scaling undone.
 
     The result is empty if the data does not come from a table.
     """
-    numbers = {column.name: _keep_finite(block) for column, block in _read_columns(shard, are_categorical=False)}
+    numbers = {column.name: _keep_finite(block) for column, block in _read_numeric_columns(shard)}
 
     if _is_table(shard) and not shard.classes and shard.train.y.ndim == 1:
         numbers[target] = _keep_finite(shard.train.y[_draw_rows(len(shard.train))])
@@ -118,8 +99,8 @@ def _is_table(shard: Shard) -> bool:
     return "reading" in (shard.recipe or {}) and not isinstance(shard.train, LocalData) and len(shard.train) > 0
 
 
-def _read_columns(shard: Shard, *, are_categorical: bool) -> Iterator[tuple[ColumnCode, Array]]:
-    """Yield either the categorical or the numeric columns, each with a sample of its training rows.
+def _read_numeric_columns(shard: Shard) -> Iterator[tuple[ColumnCode, Array]]:
+    """Yield the numeric columns, each with a sample of its training rows.
 
     A sample has the column's encoded features with the scaling undone, shape (rows, features).
     """
@@ -133,7 +114,7 @@ def _read_columns(shard: Shard, *, are_categorical: bool) -> Iterator[tuple[Colu
     rows = _draw_base_rows(shard.train)
 
     for column in list_columns(recipe):
-        if bool(column.categories) != are_categorical or column.name in dates:
+        if column.categories or column.name in dates:
             continue
 
         features = slice(column.start, column.start + column.width)

@@ -25,7 +25,7 @@ from hansa.data.site.plan_source import override_options, select_applicable
 from hansa.data.site.request import DataRequest
 from hansa.data.site.stand_in_tokenizer import StandInTokenizer
 from hansa.errors import DataError
-from hansa.plan.preparation import OUTCOME_OPTIONS, list_names
+from hansa.plan.preparation import list_names
 from hansa.plan.stated_source import StatedSource
 
 RESTRICTED_FOLDER: Final = "restricted folder"
@@ -277,10 +277,7 @@ class Binding:
 
         own = Address(self.parsed_source, self.options)
         if self.parsed_source.is_table:
-            if request.source is None:
-                options = _select_fallbacks(request.fallbacks, own.all_options)
-            else:
-                options = select_applicable(request.source, own)
+            options = {} if request.source is None else select_applicable(request.source, own)
             if "drop" in options:
                 options["drop"] = [*dict(request.study.options).get("drop", ()), *list_names(options["drop"])]
             return replace(self.for_study(request.study.with_options(options)), **request.split)
@@ -374,16 +371,3 @@ class Binding:
         options = add_plan_codebook(self.parsed_source, self.options, codebook or {})
         table: dict[str, Any] = schema.write(replace(self, options=options))
         return table
-
-
-def _select_fallbacks(fallbacks: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """Return those of a plan's options on which the binding's ``own`` are silent."""
-    selected = {option: value for option, value in fallbacks.items() if option not in own}
-    if not set(list_names(fallbacks.get("drop", ()))) <= set(list_names(own.get("drop", ()))):
-        selected["drop"] = fallbacks["drop"]
-
-    target = str(own.get("target", ""))
-    has_other_target = target and fold(target) != fold(str(fallbacks.get("target", target)))
-    if has_other_target:
-        return {option: value for option, value in selected.items() if option not in OUTCOME_OPTIONS}
-    return selected

@@ -34,7 +34,6 @@ import numpy as np
 from msgspec import structs
 
 from hansa.config.connection_strings import redact
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import Examples, RowProblems, Shard
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.study import list_unapplied, restrict_study
@@ -306,7 +305,7 @@ def _partition(dataset: Dataset, binding: Binding, request: DataRequest) -> Fede
         raise DataError(
             f"{dataset.name}: standardize=global needs all sites' rows, but this site has only its own; give"
             " each column a mean and a std in the codebook, or use standardize=party. Without DP, the sites of a FedAvg"
-            f' plan with defaults = "{LATEST_EDITION}" agree on the scales themselves'
+            " plan agree on the scales themselves"
         )
 
     # With a single party, the partitioner only separates the test rows from the training rows.

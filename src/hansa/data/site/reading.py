@@ -12,7 +12,6 @@ from hansa.data.entry_points import calling_user_code
 from hansa.data.forms import adapt_to_query, add_partition_keys
 from hansa.data.lazy.deferred import DeferredDataset
 from hansa.data.lazy.parties import LocalDataset
-from hansa.data.raw import Address
 from hansa.data.read_context import ReadContext
 from hansa.data.read_report import Loaded, combine_reports
 from hansa.data.site.binding import Binding
@@ -37,7 +36,6 @@ def make_context(binding: Binding, request: DataRequest) -> ReadContext:
         classes=tuple(binding.classes),
         keeps_gaps=keeps_gaps,
         task="classification" if request.task and binding.classes else request.task,
-        falls_back_to_gaps=may_keep_gaps(Address(source, binding.options), request),
         allows_lazy_matrix=reads_columns,
         digests_unscreened=request.setup is not None,
         uses_stand_ins=request.uses_stand_ins,
@@ -60,13 +58,6 @@ def adapt_to_survey(context: ReadContext, request: DataRequest) -> ReadContext:
         keeps_gaps=request.handles_gaps,
         task=context.task or request.task,
     )
-
-
-def may_keep_gaps(address: Address, request: DataRequest) -> bool:
-    """Return whether the learner can take a table's empty cells, and neither the source nor the plan says otherwise."""
-    if not request.handles_gaps or not address.source.is_table:
-        return False
-    return "missing" not in address.all_options and "missing" not in dict(request.study.options)
 
 
 def read_site(

@@ -19,7 +19,6 @@ from hansa.plan.preparation import (
     AUTO,
     get_group_column,
     get_split_settings,
-    get_stated_options,
     has_site_keys,
     is_vertical,
     prepares_examples,
@@ -27,6 +26,7 @@ from hansa.plan.preparation import (
 )
 from hansa.plan.queries import trains_and_queries
 from hansa.plan.role_options import MISSING_FALLBACK, find_party_options
+from hansa.plan.source_choices import SOURCE_CHOICES, list_source_choices
 from hansa.plan.stated_source import StatedSource, find_stated_source
 
 
@@ -37,8 +37,6 @@ class DataRequest:
 
     Args:
         study: the plan's cohort, variables, target and features, with its modelling options.
-        fallbacks: the modelling options in the source of a plan without ``[preparation]``. They apply where
-            ``source`` is None, as in a plan for devices.
         source: the options of the source of a plan that trains horizontally; otherwise None.
         allowed_code: the code and the models that those options may load on this machine.
         split: the plan's ``test`` fraction and ``seed``, where they replace the binding's.
@@ -52,7 +50,7 @@ class DataRequest:
         is_horizontal: whether a table with ids is split at its site. Vertical FL splits the intersection instead.
         handles_gaps: whether the learner needs no imputation.
         person: the plan's group column, whose groups count as persons if the binding names none.
-        task: the learner's task, or ``"auto"`` if it has both, for a plan with DP that chooses its rows; otherwise empty.
+        task: the learner's task, or ``"auto"`` if it has both, for a plan with DP; otherwise empty.
         model_signature: the JSON signature of a finished model, for which the rows are encoded; otherwise empty.
         other_signature: the same for a second model, with which that one is compared.
         subgroup_column: the column by whose values that model's results are divided; otherwise empty.
@@ -64,7 +62,6 @@ class DataRequest:
     """
 
     study: Study = field(default=Study())
-    fallbacks: Mapping[str, Any] = field(default_factory=dict)
     source: StatedSource | None = None
     allowed_code: tuple[str, ...] = ()
     split: Mapping[str, Any] = field(default_factory=dict)
@@ -134,11 +131,14 @@ class DataRequest:
             other_signature = "" if scored_model.other is None else scored_model.other.signature
             request = replace(request, model_signature=scored_model.signature, other_signature=other_signature)
             request = replace(request, subgroup_column=scored_model.by)
-        if plan.dp_unit and (plan.study.cohort or plan.study.variables or plan.preparation):
+        if plan.dp_unit:
             request = replace(request, task=_find_task(plan.learner))
-        if not plan.preparation:
-            return replace(request, fallbacks=get_stated_options(plan))
-        return replace(request, study=plan.study.with_options(resolve_options(plan)), split=get_split_settings(plan))
+
+        options = resolve_options(plan)
+        source_choices = list_source_choices(plan)
+        if source_choices:
+            options[SOURCE_CHOICES] = source_choices
+        return replace(request, study=plan.study.with_options(options), split=get_split_settings(plan))
 
 
 def _make_party_study(plan: Plan, role: str, party: str) -> Study:

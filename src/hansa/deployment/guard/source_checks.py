@@ -14,7 +14,6 @@ from typing import Any, Final
 from msgspec import structs
 
 from hansa.config.source_options import RECIPES, USES, Use, format_value
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.table.spelling import fold
 from hansa.data import codebook
 from hansa.data.raw import Address
@@ -133,7 +132,7 @@ def _explain(option: str, value: Any, stated: StatedSource, binding: Binding, po
     if use is Use.MATCHED:
         return f"only a binding can set it; {_ALTERNATIVES.get(option, _REMOVE)}, or {_ASK_OWNER}"
 
-    alternative = f'state it for all sites in a plan with defaults = "{LATEST_EDITION}"' if source.is_table else _REMOVE
+    alternative = "state it for all sites, under [preparation]" if source.is_table else _REMOVE
     if (option, value) == ("standardize", "global") and binding.partition is None:
         return f"a node has only its own rows; {alternative}, or use standardize=party"
 

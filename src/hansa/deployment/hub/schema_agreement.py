@@ -22,7 +22,7 @@ from hansa.core.study.faults import FAULT_KINDS, describe_fault
 from hansa.core.table.run_schema import RunSchema, Vocabulary
 from hansa.core.table.spelling import fold
 from hansa.data.signature.agreement import agree
-from hansa.data.signature.comparison import EDITION_HINT, compare_sites
+from hansa.data.signature.comparison import compare_sites
 from hansa.data.signature.from_schema import (
     STATISTICS_STAY,
     build_signature,
@@ -271,7 +271,7 @@ def compare_meanings(run_events: RunEvents, record: Record, seats: Sequence[Seat
         return "", [*outcome, *columns][:_MAX_WARNINGS]
     if plan.get("deployment", {}).get("require_same_classes"):
         return outcome[0], [*outcome[1:], *columns][:_MAX_WARNINGS]
-    return "", [*outcome, EDITION_HINT, *columns][:_MAX_WARNINGS]
+    return "", [*outcome, *columns][:_MAX_WARNINGS]
 
 
 def list_faults(record: Record, seats: Sequence[Seat]) -> list[str]:

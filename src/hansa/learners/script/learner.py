@@ -251,7 +251,7 @@ class Script(TrainsWithOpacus):
         """Return the model's whole state, except for frozen weights that only the scripts have."""
         return complete_tensors(params)
 
-    def has_former_names(self, given: Params, fresh: Params) -> bool:
+    def has_other_names(self, given: Params, fresh: Params) -> bool:
         """Return whether ``given`` is the Keras model ``fresh`` under its torch names. The scripts verify each tensor."""
         is_given_torch = any("torch_params." in name for name in given.layout.names)
         is_fresh_torch = any("torch_params." in name for name in fresh.layout.names)

@@ -14,9 +14,10 @@ from hansa.core.introspection import get_field_values
 from hansa.core.learner import SupportsOutputScale, uses_dp_sgd
 from hansa.core.pipeline import Codec, stages
 from hansa.core.privacy.events import is_mechanism
+from hansa.core.table.spelling import fold
 from hansa.core.terms import PartyShare
 from hansa.plan.defaults.draft import PlanDraft
-from hansa.plan.preparation import BENDS, may_read_table, read_source_options
+from hansa.plan.preparation import AUTO, BENDS, may_read_table, read_source_options
 from hansa.plan.private_setup import explain_no_setup, lacks_entries
 from hansa.plan.role_options import list_source_options
 
@@ -58,6 +59,21 @@ def classifies(plan: PlanDraft) -> bool:
 def regresses(plan: PlanDraft) -> bool:
     """Return whether the plan says that it predicts a number."""
     return plan.preparation.get("task") == "regression"
+
+
+def leaves_regression_loss_open(plan: PlanDraft) -> bool:
+    """Return whether the plan or its source says that the target is a plain number, and the learner would guess its loss."""
+    options = read_source_options(plan.data)
+
+    # A source's options describe its own target, and not one that the plan puts in its place.
+    source_target = fold(str(options.get("target", "")))
+    is_redefined = source_target in map(fold, plan.variables)
+    if source_target and (is_redefined or plan.targets or fold(plan.target) not in ("", source_target)):
+        options = {}
+
+    options |= {option: value for option, value in plan.preparation.items() if value != AUTO}
+    is_plain_number = options.get("task") == "regression" and not (options.get("event") or options.get("exposure"))
+    return is_plain_number and get_learner_facts(plan.learner).infers_loss
 
 
 def predicts_hazards(plan: PlanDraft) -> bool:
@@ -289,7 +305,7 @@ def boosts_without_noise(plan: PlanDraft) -> bool:
 
 
 def splits_at_random(plan: PlanDraft) -> bool:
-    """Return whether private trees draw their splits. A plan without ``tight_noise`` is meant for earlier releases."""
+    """Return whether private trees draw their splits."""
     return bool(plan.get_protocol_setting("tight_noise")) and not plan.get_protocol_setting("ranges")
 
 

@@ -34,6 +34,7 @@ class PlanDraft:
     target: str = ""
     targets: Sequence[str] = ()
     features: Sequence[str] = ()
+    variables: Mapping[str, Any] = field(default_factory=dict)
     embeddings: Mapping[str, str] = field(default_factory=dict)
     preparation: Mapping[str, Any] = field(default_factory=dict)
     codebook: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)

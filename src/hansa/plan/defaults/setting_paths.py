@@ -1,4 +1,4 @@
-"""Reads and changes the nested settings of a component, which an edition names by dotted paths."""
+"""Reads and changes the nested settings of a component, which the table of defaults names by dotted paths."""
 
 from __future__ import annotations
 

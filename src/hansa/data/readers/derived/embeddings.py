@@ -27,7 +27,6 @@ from hansa.core.plurals import format_count
 from hansa.core.study import Study
 from hansa.core.study.embeddings import (
     EMBEDDING_NORM,
-    WHOLE_HINT,
     find_embedded_column,
     is_embedded_whole,
     name_features,
@@ -149,10 +148,12 @@ def embed_column(
 
 
 def warn_of_partial_cells(column: EmbeddedColumn) -> None:
-    """Tell the author of a plan without ``embed_whole`` what it loses. The text has no count, so all sites share it."""
+    """Tell the author of a plan with ``embed_whole = false`` what it loses. The text has no count, so all sites share it."""
     if column.is_partial and not column.whole:
         loss = "crops each image" if reads_images(column.backbone) else "cuts a long text"
-        warnings.warn(f"the backbone of '{column.name}' {loss}; {WHOLE_HINT}", stacklevel=2)
+        warnings.warn(
+            f"the backbone of '{column.name}' {loss}; remove embed_whole = false to train on all of it", stacklevel=2
+        )
 
 
 def _normalize(features: Array) -> Array:

@@ -6,7 +6,8 @@ say how the offered columns become a model's inputs. Those arrive here as ``stud
 
 Where both state an option, the plan's value applies. With ``missing=drop&encode=ward`` in the source, and
 ``missing = "mean"`` and ``encode = ["stage"]`` in the plan, gaps are imputed, and both columns are categorical: the lists
-``encode`` and ``drop`` are exceptions, to which the plan can only add.
+``encode`` and ``drop`` are exceptions, to which the plan can only add. A plan's mere default has already given way to the
+source's option; see :mod:`hansa.plan.source_choices`.
 
 The plan's author need not own the rows. The plan's options therefore reach only the offered columns, and a column that the
 owner hides is treated like an absent one.
@@ -34,7 +35,7 @@ _APPLIED_LATER: Final = ("split_key", "dates")
 _COLUMN_OPTIONS: Final = ("weight", "event", "exposure")
 """The options whose value is the name of one column."""
 _DELIBERATE_CHOICES: Final = {"missing": "drop", "standardize": "party"}
-"""The values of a source's options that an owner chooses on purpose, and that a learner's default could replace unnoticed."""
+"""The values of a source's options that an owner chooses on purpose, and that a plan should not replace unnoticed."""
 
 
 def apply_plan_options(options: TableOptions, table: Table) -> TableOptions:

@@ -41,9 +41,9 @@ def check_definitions(policy: Policy, plan: PlanSummary) -> Violations:
 
 
 def follows_plan_source(policy: Policy) -> bool:
-    """Return whether the source of a plan without ``[preparation]`` may choose the target, the weights and the split.
+    """Return whether a plan's source may choose rows or labels by options that ``[preparation]`` lacks, such as a text's label.
 
-    Such a plan does not declare them as definitions, so they apply only if the owner reads each plan or allows any.
+    A plan does not declare those as definitions, so they apply only if the owner reads each plan or allows any.
     """
     is_read = policy.approval == "manual" and policy.expressions != "none"
     lists_columns = policy.disclosure is not None and bool(policy.disclosure.columns)
