@@ -163,7 +163,7 @@ def test_core_alone_trains_the_same_model_in_simulation_and_on_nodes(complete, c
 
 
 def test_submitter_learns_which_node_lacks_a_part(complete, core, tmp_path):
-    (core.folder / "query.toml").write_text('defaults = "0.6"\naggregation = [{ name = "secure_sum" }]\n' + QUERY)
+    (core.folder / "query.toml").write_text('aggregation = [{ name = "secure_sum" }]\n' + QUERY)
 
     with start_federation(complete, [complete, core, complete], tmp_path) as ada:
         output = complete.hansa(f"submit query.toml --data rows --fetch --home {ada}", succeeds=False)
@@ -185,7 +185,7 @@ def test_submitter_learns_which_node_lacks_a_part(complete, core, tmp_path):
     ids=["learner", "query", "vertical", "attack", "attribution", "fleet"],
 )
 def test_plan_names_its_missing_part(core, settings, part):
-    (core.folder / "needy.toml").write_text(f'defaults = "0.6"\ntarget = "y"\n{settings}{DATA}')
+    (core.folder / "needy.toml").write_text(f'target = "y"\n{settings}{DATA}')
     assert part in core.hansa("simulate needy.toml", succeeds=False)
 
 

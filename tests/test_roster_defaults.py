@@ -20,9 +20,9 @@ REQUIRED_SETTINGS = {
 }
 
 
-def read_plan(protocol, settings="", edition='defaults = "0.5"'):
+def read_plan(protocol, settings=""):
     learner = "boosted_trees" if protocol == "boosting" else "softmax"
-    return parse(f'{edition}\nlearner = "{learner}"\n[protocol]\nname = "{protocol}"\nrounds = 3\n{settings}', {})[0]
+    return parse(f'learner = "{learner}"\n[protocol]\nname = "{protocol}"\nrounds = 3\n{settings}', {})[0]
 
 
 @pytest.mark.parametrize("protocol", REQUIRED_SETTINGS)
@@ -35,9 +35,8 @@ def test_new_nodes_admit_the_default_cohort_and_quorum(protocol, n_sites):
     assert list_obstacles(NEW, plan, RunRequest("run", plan.digest, "ada", "rows", sites)) == []
 
 
-def test_stated_quorum_and_plans_without_the_edition_are_unchanged():
+def test_stated_quorum_is_unchanged():
     assert read_plan("fedavg", "quorum = 0.5").for_parties(2).protocol.quorum == 0.5
-    assert read_plan("fedavg", 'cohort = "all"', edition="").for_parties(2).protocol.quorum == 0.5
 
 
 def test_cohort_of_all_keeps_the_digest_of_release_0_4():
@@ -47,7 +46,7 @@ def test_cohort_of_all_keeps_the_digest_of_release_0_4():
 @pytest.mark.parametrize("settings", ["", "quorum = 0.5", "quorum = { fraction = 0.5 }", 'evaluation.parties = "all"'])
 def test_submitted_text_is_the_plan_that_a_simulation_runs(tmp_path, settings):
     file = tmp_path / "plan.toml"
-    file.write_text(f'defaults = "0.5"\nlearner = "softmax"\n[protocol]\nname = "fedavg"\nrounds = 3\n{settings}')
+    file.write_text(f'learner = "softmax"\n[protocol]\nname = "fedavg"\nrounds = 3\n{settings}')
     source = read_source(file, [], print)
     submitted = resolve_for_nodes(source, [NodeEntry(name, True) for name in ("north", "south", "west")], print)
 

@@ -16,7 +16,6 @@ LABELS = {
     "ward": {"A": "surgery", "B": "medicine", "C": "intensive care"},
 }
 STUDY = """
-defaults = "0.7"
 aggregation = [{ name = "secure_sum" }]
 
 [cohort]

@@ -39,14 +39,13 @@ def test_nodes_do_not_round_errors_that_are_clustered_by_person(cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("edition", [{}, {"defaults": "0.5"}], ids=str)
 @pytest.mark.parametrize("source", ["all.csv?party=site&", "all.csv?party=site&target=logistic&", "site-*.csv?"])
-def test_every_source_that_names_a_person_is_clustered(tmp_path, source, edition):
+def test_every_source_that_names_a_person_is_clustered(tmp_path, source):
     VISITS.to_csv(tmp_path / "all.csv", index=False)
     for site, rows in split_by_site(VISITS).items():
         rows.to_csv(tmp_path / f"site-{site}.csv", index=False)
 
-    plan = hs.Plan(Analysis(query=Regression(formula=FORMULA)), aggregation=SECURE, **edition)
+    plan = hs.Plan(Analysis(query=Regression(formula=FORMULA)), aggregation=SECURE)
     run = hs.simulate(plan, hs.data.load(f"csv:{tmp_path}/{source}person=mrn"), progress=False)
     assert run.raise_if_failed().results["server"].columns["standard_error"] == compute_errors(VISITS)
 

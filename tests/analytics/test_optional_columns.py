@@ -21,7 +21,7 @@ from tests.analytics.separate_tables import OPTIONAL, make_tables
 
 
 def ask(query, tables, *, options=None, **settings):
-    settings = {"aggregation": hs.secure_sum(), "defaults": "0.5", "optional_columns": OPTIONAL} | settings
+    settings = {"aggregation": hs.secure_sum(), "optional_columns": OPTIONAL} | settings
     plan = hs.Plan(Analysis(query=query), **settings)
     data = hs.data.load(tables, **options or {})
     return hs.simulate(plan, data, progress=False).raise_if_failed().results["server"]
@@ -59,7 +59,7 @@ QUERIES = {
 """Settings under which a query needs an optional column in every row. Attrition reads none, and has a test of its own."""
 NAMES = sorted(set(registry.names("queries")) - {"attrition"})
 BY_SITE = {"meta_analysis", "per_site", "validation"}
-LENIENT = {"defaults": "", "aggregation": hs.clip(1.0) | hs.secure_sum()}
+LENIENT = {"aggregation": hs.clip(1.0) | hs.secure_sum()}
 
 
 def assert_contains(answer, expected):

@@ -24,7 +24,7 @@ quietly = pytest.mark.filterwarnings("ignore")  # on nodes, only a site's owner 
 
 def make_plan(query, variables="", aggregation="secure_sum"):
     return (
-        f'defaults = "0.7"\naggregation = [{{ name = "{aggregation}" }}]\n'
+        f'aggregation = [{{ name = "{aggregation}" }}]\n'
         f'protocol = {{ name = "analysis", query = {{ {query} }} }}\n[variables]\n{variables}'
     )
 

@@ -43,7 +43,7 @@ def train(folder, kind, labels, suffix="csv"):
         getattr(table[site::3], f"to_{suffix}")(folder / f"site{site}.{suffix}", index=False)
 
     protocol = hs.FederatedGBDT(rounds=5, reveal_histograms=True) if kind == "trees" else hs.FedAvg(rounds=15)
-    plan = hs.Plan(protocol, LEARNERS[kind](), target="y", variables={"month": "MONTH(day)"}, defaults="0.6")
+    plan = hs.Plan(protocol, LEARNERS[kind](), target="y", variables={"month": "MONTH(day)"})
     hs.simulate(plan, hs.data.load(f"{suffix}:{folder}/*.{suffix}"), folder=folder / "run").raise_if_failed()
 
     x = table[["day", "city", "ward", "fee", "dose"]].assign(note="text")

@@ -22,7 +22,6 @@ from hansa.remote.evaluation_plan import make_plan, read_finished_model
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
 PLAN = """
-defaults = "0.6"
 name = "wards"
 target = "{target}"
 features = ["age", "dose", "ward", "smokes", "seen", "month"]

@@ -7,7 +7,6 @@ import sys
 import pytest
 
 from hansa.cli.local.init import init, list_templates
-from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.guard.policy import RunRequest, list_obstacles
 from hansa.deployment.machine.settings import load_new_node_policy
 from hansa.errors import ConfigError
@@ -35,7 +34,7 @@ def test_plan_loads(template, tmp_path):
 )
 def test_policy_of_three_new_nodes_admits_every_starter(options, tmp_path):
     init(tmp_path / "plan.toml", **options)
-    assert f'defaults = "{LATEST_EDITION}"' in (tmp_path / "plan.toml").read_text()
+    assert "defaults =" not in (tmp_path / "plan.toml").read_text()
 
     plan = Plan.load(tmp_path / "plan.toml", TABLES).for_parties(3)
     request = RunRequest("run", plan.digest, "ada", "rows", ("north", "south", "west"))

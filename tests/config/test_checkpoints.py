@@ -90,11 +90,9 @@ def test_library_finds_only_the_listed_model_in_a_view(base):
     assert hub.try_to_load_from_cache("base", "model.safetensors", cache_dir=view) is None
 
 
-@pytest.mark.parametrize(
-    ("edition", "table", "expected"), [("0.5", "", {}), ("0.6", "", {"base": ""}), ("0.6", "[checkpoints]", {})]
-)
-def test_edition_lists_the_tokenizer(edition, table, expected):
-    text = f'defaults = "{edition}"\n{PLAN}[data]\nsource = "text:notes.csv?tokenizer=base"\n{table}'
+@pytest.mark.parametrize(("table", "expected"), [("", {"base": ""}), ("[checkpoints]", {})])
+def test_plan_lists_the_tokenizer_by_default(table, expected):
+    text = f'{PLAN}[data]\nsource = "text:notes.csv?tokenizer=base"\n{table}'
     assert plans.parse(text, {})[0].checkpoints == expected
 
 
@@ -109,7 +107,7 @@ def test_resumed_run_keeps_its_digest(base):
 @pytest.mark.parametrize("checkpoints", [{"base": "main"}, {"hf:base": ""}, {"a\nb": ""}, ["base"]])
 def test_invalid_table_is_rejected(checkpoints):
     with pytest.raises(PlanError, match="checkpoints"):
-        hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax(), checkpoints=checkpoints, defaults="0.6")
+        hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax(), checkpoints=checkpoints)
 
 
 def test_sandbox_finds_a_digest_in_its_view(base, monkeypatch):

@@ -11,22 +11,21 @@ import pytest
 from hansa.artifacts.plan_text import apply_overrides
 from hansa.config import schema
 from hansa.config.toml import tables_of
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.pipeline import stages
 from hansa.errors import ConfigError
 from hansa.plan import parse, to_toml
 from hansa.plan.overrides import Override, override_settings
 from hansa.starter.draft import draft_from_tables
 
-TABLE = {"defaults": LATEST_EDITION, "target": "ill", "preparation": {"task": "classification"}}
+TABLE = {"target": "ill", "preparation": {"task": "classification"}}
 PLANS = {
-    "no edition": {"protocol": "fedavg", "learner": "softmax"},
+    "arrays": {"protocol": "fedavg", "learner": "softmax"},
     "table": {**TABLE, "protocol": "fedavg", "learner": "mlp"},
     "private": {**TABLE, "protocol": "fedavg", "learner": "softmax", "privacy": {"epsilon": 3.0}},
     "named optimizer": {**TABLE, "protocol": "fedavg", "learner": {"name": "softmax", "optimizer": "adam"}},
     "distillation": {**TABLE, "protocol": "fedgkt", "learner": "mlp"},
-    "secureboost": {"defaults": LATEST_EDITION, "protocol": "secureboost"},
-    "split learning": {"defaults": LATEST_EDITION, "protocol": "split_learning"},
+    "secureboost": {"protocol": "secureboost"},
+    "split learning": {"protocol": "split_learning"},
 }
 
 
@@ -65,7 +64,7 @@ def test_each_nested_setting_can_be_set_to_the_value_that_it_has_without_changin
 @pytest.mark.parametrize(
     ("name", "changes"),
     [
-        ("no edition", {"learner.optimizer.learning_rate": 0.7}),
+        ("arrays", {"learner.optimizer.learning_rate": 0.7}),
         ("table", {"learner.optimizer.learning_rate": 0.7, "learner.optimizer.schedule.floor": 0.5}),
         ("private", {"learner.dp_sgd.max_grad_norm": 2.0, "learner.optimizer.schedule.total": 5}),
         ("distillation", {"protocol.distillation.optimizer.weight_decay": 0.5}),
@@ -86,7 +85,7 @@ def test_new_name_brings_its_own_defaults_in_any_order(order):
 
 def test_override_reaches_a_head_and_a_bundled_model(tmp_path):
     pretrained = {"name": "pretrained", "base": "hf:facebook/dinov2-small"}
-    images = {"defaults": LATEST_EDITION, "protocol": "fedavg", "learner": pretrained, "data": {"source": "folder:a"}}
+    images = {"protocol": "fedavg", "learner": pretrained, "data": {"source": "folder:a"}}
     optimizer = read(images).learner.optimizer
     changed = read(images, "learner.head.optimizer.learning_rate=0.7").learner.optimizer
     assert changed == dataclasses.replace(optimizer, learning_rate=0.7)
@@ -158,5 +157,5 @@ def test_security_level_without_keys_is_rejected(tmp_path):
 
 
 def test_stage_of_a_default_aggregation_gets_the_value():
-    plan = read(PLANS["no edition"], "aggregation[0].weights=uniform")
+    plan = read(PLANS["arrays"], "aggregation[0].weights=uniform")
     assert [stage.weights for stage in stages(plan.aggregation)] == ["uniform"]

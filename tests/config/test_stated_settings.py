@@ -1,6 +1,6 @@
 """A value that the user states is the value that runs, even if it equals the default of its class.
 
-The cases come from the rows of the newest edition, so a new row joins by itself, and fails until a plan below meets it.
+The cases come from the rows of the table of defaults, so a new row joins by itself, and fails until a plan below meets it.
 """
 
 import copy
@@ -22,11 +22,10 @@ from hansa.config import registry, schema
 from hansa.config.settings import get_default
 from hansa.config.stated import is_stated
 from hansa.core import stated_settings
-from hansa.core.editions import LATEST_EDITION
 from hansa.plan import parse, to_toml
 from hansa.plan.defaults.filling import names_component
-from hansa.plan.defaults.setting_paths import find_settings, get_setting
-from hansa.plan.defaults.table import EDITIONS
+from hansa.plan.defaults.setting_paths import get_setting, has_setting
+from hansa.plan.defaults.table import DEFAULTS
 from hansa.plan.parsing import parse_file
 from hansa.privacy import PrivacyBudget
 from hansa.remote.plan_source import read_source
@@ -104,10 +103,10 @@ def list_paths(row):
 
 
 @functools.cache
-def read_parts(index, edition):
+def read_parts(index, *, with_defaults):
     """Return the components of a plan before they are adapted to each other."""
-    text = to_toml({**PLANS[index], "defaults": edition} if edition else PLANS[index])
-    if not edition:
+    text = to_toml(PLANS[index])
+    if not with_defaults:
         return parse_file(text, {}, "plan", None).fields
     plan, _ = parse(text, {})
     return {part: plan.get_original(part) for part in ("protocol", "learner", "privacy")}
@@ -115,25 +114,26 @@ def read_parts(index, edition):
 
 def list_cases():
     cases = []
-    for row in EDITIONS[LATEST_EDITION].rows:
-        if row.part != "aggregation":  # tests/config/test_editions.py has the stages
+    for row in DEFAULTS.rows:
+        if row.part != "aggregation":  # tests/plan/test_defaults.py has the stages
             cases += [(row.part, name, path) for name in row.names or [""] for path in list_paths(row)]
     return list(dict.fromkeys(cases))
 
 
 def find_plan(part, name, path):
-    """Return a plan in which the edition changes a setting, that setting's keys, and its class's default."""
-    row = EDITIONS[LATEST_EDITION].rows[0]._replace(names=(name,) if name else ())
+    """Return a plan in which the table changes a setting, that setting's keys, and its class's default."""
+    row = DEFAULTS.rows[0]._replace(names=(name,) if name else ())
     for index, plan in enumerate(PLANS):
         if part not in plan or (name and plan[part]["name"] != name):
             continue
 
-        given = read_parts(index, "")[part]
+        given = read_parts(index, with_defaults=False)[part]
         assert names_component(row, given)
-        for keys in find_settings(given, path):
-            if get_setting(read_parts(index, LATEST_EDITION)[part], keys) != get_setting(given, keys):
-                return plan, keys, get_setting(given, keys)
-    raise LookupError(f"the edition changes {path} of {name or part} in none of the plans")
+        keys = tuple(path.split("."))
+        filled = read_parts(index, with_defaults=True)[part]
+        if has_setting(given, keys) and get_setting(filled, keys) != get_setting(given, keys):
+            return plan, keys, get_setting(given, keys)
+    raise LookupError(f"the table changes {path} of {name or part} in none of the plans")
 
 
 def state_in_python(component, table, keys, value):
@@ -159,9 +159,9 @@ def test_stated_class_default_wins_in_python_and_in_a_file(part, name, path):
     fields = parse_file(to_toml(plan_tables), {}, "plan", None).fields
 
     stated_part = state_in_python(fields[part], plan_tables[part], keys, default)
-    from_python = hs.Plan(**{**fields, part: stated_part}, defaults=LATEST_EDITION)
+    from_python = hs.Plan(**{**fields, part: stated_part})
     stated_table = state_in_table(plan_tables[part], keys, default)
-    from_file, _ = parse(to_toml({**plan_tables, part: stated_table, "defaults": LATEST_EDITION}), {})
+    from_file, _ = parse(to_toml({**plan_tables, part: stated_table}), {})
 
     assert from_python.to_toml() == from_file.to_toml()
     assert from_python.digest == from_file.digest
@@ -178,12 +178,12 @@ def test_stated_class_default_wins_in_python_and_in_a_file(part, name, path):
 )
 def test_stated_field_of_the_plan_wins(setting, default, table):
     learner = {"name": "pretrained", "base": "hf:facebook/dinov2-small"}
-    open_tables = {"defaults": LATEST_EDITION, "protocol": "fedavg", "learner": learner}
+    open_tables = {"protocol": "fedavg", "learner": learner}
     assert getattr(parse(to_toml(open_tables), {})[0], setting) != default
 
     from_file, _ = parse(to_toml(open_tables | table), {})
     pretrained = hs.learners.Pretrained(base=learner["base"])
-    from_python = hs.Plan(hs.FedAvg(), pretrained, defaults=LATEST_EDITION, **{setting: default})
+    from_python = hs.Plan(hs.FedAvg(), pretrained, **{setting: default})
     assert getattr(from_file, setting) == getattr(from_python, setting) == default
 
 
@@ -199,7 +199,7 @@ def test_stated_field_of_the_plan_wins(setting, default, table):
     ],
 )
 def test_record_follows_each_way_to_make_a_component(make):
-    plan = hs.Plan(make(), hs.learners.BoostedTrees(), hs.secure_sum(), target="ill", defaults=LATEST_EDITION)
+    plan = hs.Plan(make(), hs.learners.BoostedTrees(), hs.secure_sum(), target="ill")
     assert (plan.protocol.rounds, plan.protocol.propose_trees) == (100, True)
 
 
@@ -261,7 +261,7 @@ def make_sites(count):
 
 def plan_trees(rounds=10, **settings):
     learner = hs.learners.BoostedTrees(**settings)
-    return hs.Plan(hs.FederatedGBDT(rounds=rounds), learner, hs.secure_sum(), target="ill", defaults=LATEST_EDITION)
+    return hs.Plan(hs.FederatedGBDT(rounds=rounds), learner, hs.secure_sum(), target="ill")
 
 
 @pytest.mark.parametrize(

@@ -77,10 +77,9 @@ def write_site(name, people=40, images_each=1, root="sites"):
     return table
 
 
-def make_plan(*settings, source="sites/*", embeddings=None, learner="softmax", protocol="fedavg", edition="0.6"):
+def make_plan(*settings, source="sites/*", embeddings=None, learner="softmax", protocol="fedavg"):
     embeddings = embeddings or {"path": "eye"}
     lines = [
-        f'defaults = "{edition}"',
         'name = "scans"',
         'target = "label"',
         f'protocol = {{ name = "{protocol}", rounds = 4 }}',

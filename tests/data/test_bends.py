@@ -48,7 +48,6 @@ def make_plan(sites, learner=None, rounds=15, **preparation):
         data=hs.plan.DataSpec(f"csv:{sites}"),
         target="outcome",
         preparation=preparation,
-        defaults="0.8",
     )
 
 
@@ -117,7 +116,7 @@ def test_the_starter_asks_for_bends_only_where_they_can_help():
 
 
 def test_bends_raise_the_default_rate_of_a_private_classifier(tmp_path, sites):
-    text = f'defaults = "0.8"\ntarget = "outcome"\nprotocol.name = "fedavg"\nlearner.name = "softmax"\ndata.source = "csv:{sites}"\n'
+    text = f'target = "outcome"\nprotocol.name = "fedavg"\nlearner.name = "softmax"\ndata.source = "csv:{sites}"\n'
     rates = []
     for value in ("true", "false"):
         (tmp_path / "plan.toml").write_text(

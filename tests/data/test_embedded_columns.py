@@ -19,7 +19,6 @@ from hansa.data.site.preparation import prepare_site
 from hansa.data.site.request import DataRequest
 from hansa.errors import DataError, HansaError, PlanError
 from hansa.export import export
-from hansa.plan.embeddings import list_embedding_warnings
 from hansa.remote import evaluation_plan
 from hansa.remote.plan_source import read_source
 from tests.data.embedded_sites import PRIVACY, SITES, WIDTH, install_backbones, list_leaks, make_plan, write_site
@@ -50,17 +49,15 @@ def test_class_folder_equals_table_of_paths(encoder):
     assert encoder.seen == len(table)
 
 
-def test_the_edition_embeds_whole_cells_unless_the_plan_declines():
-    old, new, declining = make_plan(), make_plan(edition="0.7"), make_plan("embed_whole = false", edition="0.7")
+def test_whole_cells_are_embedded_unless_the_plan_declines():
+    whole, declining = make_plan(), make_plan("embed_whole = false")
 
-    assert [plan.study.embed_whole for plan in (old, new, declining)] == [False, True, False]
-    assert [len(list_embedding_warnings(plan)) for plan in (old, new, declining)] == [1, 0, 0]
-    assert "embed_whole" not in old.to_toml() + declining.to_toml()
-    assert hs.plan.parse(new.to_toml(), {})[0] == new != declining
-    assert replace(old, defaults="0.7").study.embed_whole
+    assert [plan.study.embed_whole for plan in (whole, declining)] == [True, False]
+    assert hs.plan.parse(whole.to_toml(), {})[0] == whole != declining
+    assert hs.plan.parse(declining.to_toml(), {})[0] == declining
 
     with pytest.raises(PlanError, match="this plan has none"):
-        replace(new, embeddings={})
+        replace(whole, embeddings={})
 
 
 @pytest.mark.slow
@@ -76,8 +73,8 @@ def test_a_model_keeps_the_features_on_which_it_was_trained(encoder, monkeypatch
     write_site("east", root="new")
 
     with pytest.warns(UserWarning, match="crops each image.*embed_whole"):
-        cropped = hs.simulate(make_plan(), folder="cropped")
-    hs.simulate(make_plan(edition="0.7"), folder="whole")
+        cropped = hs.simulate(make_plan("embed_whole = false"), folder="cropped")
+    hs.simulate(make_plan(), folder="whole")
     export(hs.read_run("whole"), "whole.safetensors")
 
     inputs = {}
@@ -96,7 +93,7 @@ def test_a_model_keeps_the_features_on_which_it_was_trained(encoder, monkeypatch
     assert not np.allclose(inputs[False], inputs[True], atol=0.01)
 
     with pytest.raises(HansaError, match="embed_whole = false"):
-        hs.simulate(replace(make_plan(edition="0.7"), inputs={"model": "run:cropped"}), inputs={"model": cropped})
+        hs.simulate(replace(make_plan(), inputs={"model": "run:cropped"}), inputs={"model": cropped})
 
 
 @pytest.mark.slow
@@ -105,7 +102,7 @@ def test_a_model_keeps_the_features_on_which_it_was_trained(encoder, monkeypatch
 )
 @pytest.mark.parametrize(("source", "base"), [("folder:sites/*", "eye"), ("text:notes.csv", "ear")])
 def test_the_hub_reads_a_submitted_plan_alike(setting, is_sent, source, base):
-    lines = ['defaults = "0.7"', setting, 'protocol = "fedavg"', f'data.source = "{source}"']
+    lines = [setting, 'protocol = "fedavg"', f'data.source = "{source}"']
     lines.append(f'learner = {{ name = "pretrained", base = "hf:{base}" }}')
     Path("plan.toml").write_text("\n".join(lines))
 
@@ -276,7 +273,7 @@ def test_equal_texts_cause_the_warning_of_equal_rows_but_equal_file_names_do_not
         tables["north"][["note", "label"]].to_csv(f"sites/{site}.csv", index=False)
 
     source = "sites/*.csv" if "note" in embeddings else "folder:sites/*/"
-    plan = make_plan(source=source, embeddings=embeddings, edition="0.7")
+    plan = make_plan('preparation.split_key = "auto"', source=source, embeddings=embeddings)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         hs.simulate(plan, progress=False).raise_if_failed()

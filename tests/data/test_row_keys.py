@@ -33,7 +33,7 @@ def find_held_out(file, table, key):
     preparation, options = KEYS[key]
     getattr(table, f"to_{file.suffix[1:]}")(file, index=False)
 
-    settings = {"target": "ill", "features": ["dose", "age", "ward"], "preparation": preparation, "defaults": "0.7"}
+    settings = {"target": "ill", "features": ["dose", "age", "ward"], "preparation": preparation}
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), hs.learners.Softmax(), **settings)
     site = prepare_site(Binding(f"{file.suffix[1:]}:{file}{options}"), DataRequest.of(plan))
     return set(table.visit.iloc[site.examples.shard(0).test.rows])

@@ -35,9 +35,10 @@ def _sites(tmp_path, monkeypatch):
         draw().to_csv(f"sites/{site}.csv", index=False)
 
 
-def write_plan(edition="0.8", data='source = "csv:sites/*.csv"'):
+def write_plan(split_key=None, data='source = "csv:sites/*.csv"'):
+    preparation = f'preparation.split_key = "{split_key}"' if split_key else ""
     Path("plan.toml").write_text(f"""
-        defaults = "{edition}"
+        {preparation}
         target = "died"
         protocol = {{ name = "boosting", rounds = 1 }}
         learner = "boosted_trees"
@@ -88,21 +89,21 @@ def test_one_divided_table_needs_no_site():
     assert f"on {count_scored('run', 'sites/north.csv')} held-out rows" in summary
 
 
-def test_only_the_earlier_edition_warns_of_equal_rows():
-    for edition in ("0.7", "0.8"):
+def test_only_a_key_without_the_site_warns_of_equal_rows():
+    for split_key in ("auto", None):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            hs.simulate(write_plan(edition))
-        assert any("100% of the rows equal" in str(each.message) for each in caught) == (edition == "0.7")
+            hs.simulate(write_plan(split_key))
+        assert any("100% of the rows equal" in str(each.message) for each in caught) == (split_key == "auto")
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_models_with_different_keys_are_compared_only_on_new_rows():
-    for edition in ("0.7", "0.8"):
-        write_plan(edition)
-        hansa("simulate", "plan.toml", "--out", edition)
+    for folder, split_key in {"old": "auto", "new": None}.items():
+        write_plan(split_key)
+        hansa("simulate", "plan.toml", "--out", folder)
     hansa("simulate", "plan.toml", "--out", "kept", "--set", "preparation.split_key=auto")
-    old, new, kept = (read_finished_model(Path(run)) for run in ("0.7", "0.8", "kept"))
+    old, new, kept = (read_finished_model(Path(run)) for run in ("old", "new", "kept"))
 
     for pair in ((new, old), (old, new)):
         with pytest.raises(ConfigError, match="site's name"):

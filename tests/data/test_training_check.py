@@ -113,7 +113,7 @@ def test_approval_is_consent_only_if_the_plan_compares_sites():
 def test_rehearsal_names_the_column():
     table = make_table("dose", 180).drop(columns="mrn")
     data = hs.data.load({site: table[index::3] for index, site in enumerate("abc")}, target="y")
-    plan = hs.Plan(PLAN.protocol, Linear(), defaults="0.5")
+    plan = hs.Plan(PLAN.protocol, Linear())
     run = hs.simulate(plan, data.partition(hs.data.ByColumn("file"), test=0.0), progress=False).raise_if_failed()
 
     (line,) = [line for line in run.rehearsal if "'planted'" in line]

@@ -76,7 +76,7 @@ def test_rounded_model_has_few_rounded_points_and_no_extreme_value():
         sites[site].loc[sites[site].ward == "c", "died"] = 0
 
     models = {"sum": "died ~ ns(age, df=2) + ward", "product": f"died ~ {SPLINE} * ward"}
-    answer = ask(Study({name: Regression(formula=text) for name, text in models.items()}), sites, defaults="0.5")
+    answer = ask(Study({name: Regression(formula=text) for name, text in models.items()}), sites)
     assert list(answer.tables["sum"].tables) == ["curve of age", "term_order"]  # the covariance is withheld
     curve = answer.tables["sum"].tables["curve of age"]
     points, _ = read_points(curve)
@@ -94,7 +94,7 @@ def test_interaction_includes_a_hidden_group():
     for rows in sites.values():
         rows.loc[rows.query("ward == 'c' and arm == 1 and died == 1").index[1:], "died"] = 0
 
-    answer = ask(Regression(formula="died ~ arm", family="logistic", by="ward"), sites, defaults="0.5")
+    answer = ask(Regression(formula="died ~ arm", family="logistic", by="ward"), sites)
     a, b, c = (np.isnan(table["coefficient"]["arm"]) for table in answer.tables.values())
     assert c and a != b
     assert answer.notes["arm interaction_p_value"] < 1e-5
@@ -108,7 +108,7 @@ def test_interaction_is_rounded_with_its_groups():
     sites = draw_sites()
     sites["north"].loc[0, "arm"] = np.nan
     study = Study({"all": Statistics(("y",)), "groups": Regression(formula="y ~ arm", by="ward")})
-    answer = ask(study, sites, defaults="0.5").tables["groups"]
+    answer = ask(study, sites).tables["groups"]
     assert read_lines(answer)["arm"][1] == f"~{answer.notes['arm interaction_p_value']:.2g}"
 
 

@@ -1,4 +1,4 @@
-"""The default metrics of the edition, the first lines of a summary, and the report's feature importance."""
+"""The default metrics, the first lines of a summary, and the report's feature importance."""
 
 import re
 
@@ -31,7 +31,7 @@ def write_plan(folder, target, learner, rounds=8):
     protocol = '"boosting"' if learner == "boosted_trees" else '"fedavg"'
     stage = "secure_sum" if learner == "boosted_trees" else "mean"
     (folder / "plan.toml").write_text(
-        f'defaults = "0.5"\ntarget = "y"\nprotocol = {{ name = {protocol}, rounds = {rounds} }}\n'
+        f'target = "y"\nprotocol = {{ name = {protocol}, rounds = {rounds} }}\n'
         f'[learner]\nname = "{learner}"\n[data]\nsource = "csv:site*.csv"\n[[aggregation]]\nname = "{stage}"\n'
     )
     return hs.Plan.load(folder / "plan.toml")

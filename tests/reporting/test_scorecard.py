@@ -25,7 +25,7 @@ def make_tables():
 @pytest.fixture(scope="module")
 def card(tmp_path_factory):
     folder = tmp_path_factory.mktemp("card") / "run"
-    plan = hs.Plan(MPCRegression(bands=4, scorecard=PointSettings()), defaults="0.8")
+    plan = hs.Plan(MPCRegression(bands=4, scorecard=PointSettings()))
     return hs.simulate(plan, make_tables(), folder=folder, progress=False).raise_if_failed()
 
 

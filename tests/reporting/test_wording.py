@@ -127,7 +127,6 @@ def test_study_reaches_co_authors_in_their_words_and_programs_in_its_keys(tmp_pa
     plan = hs.Plan(
         Analysis(query=study, rare_terms="omit"),
         aggregation=hs.clip(1.0) | hs.secure_sum(),
-        defaults="0.6",
         purpose="Who <i>dies?",
         cohort={"known": "centre <> 'east'"},
         labels={"AGE": {"label": label, "unit": "10⁹ s"}, "ward": "Unit", "wadr": "Typo"},

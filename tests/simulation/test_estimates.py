@@ -45,7 +45,7 @@ def test_simulation_and_explanation_name_the_substitute_and_each_duration(tmp_pa
     table[["id", "a", "y"]].to_csv(tmp_path / "bank.csv", index=False)
     table[["id", "b"]].to_csv(tmp_path / "shop.csv", index=False)
     (tmp_path / "plan.toml").write_text(
-        'defaults = "0.5"\nprotocol = { name = "secureboost", trees = { rounds = 1 } }\n'
+        'protocol = { name = "secureboost", trees = { rounds = 1 } }\n'
         'data.roles = { guest = "csv:bank.csv?ids=id&target=y", host = "csv:shop.csv?ids=id" }\n'
     )
 

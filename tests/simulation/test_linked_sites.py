@@ -34,7 +34,7 @@ def mean_until(day):
 
 def ask(data, **variables):
     analysis = Analysis(query=Statistics(columns=tuple(variables)))
-    plan = hs.Plan(analysis, aggregation=hs.secure_sum(), variables=variables, data=data, defaults="0.5")
+    plan = hs.Plan(analysis, aggregation=hs.secure_sum(), variables=variables, data=data)
     return hs.simulate(plan, progress=False).raise_if_failed().results["server"].to_pandas()
 
 
@@ -46,7 +46,7 @@ def test_a_window_that_adds_one_person_is_left_out(tmp_path):
 
 def test_units_are_compared_for_queries_and_for_training(tmp_path):
     data = write_sites(tmp_path, "mg/dL")
-    settings = {"variables": {"crp": mean_until(30)}, "target": "died", "data": data, "defaults": "0.5"}
+    settings = {"variables": {"crp": mean_until(30)}, "target": "died", "data": data}
 
     with pytest.raises(DataError, match="mg/dL"):
         ask(data, crp=mean_until(30))

@@ -13,7 +13,6 @@ from sklearn.metrics import r2_score, roc_auc_score
 
 import hansa as hs
 from hansa.cli.local.starter_method import draft_linear_method, has_non_negative_target
-from hansa.core.editions import LATEST_EDITION
 from hansa.plan import parse
 from hansa.plan.without_dp import read_alternatives, read_without_dp
 from hansa.simulation.baselines import without_dp
@@ -170,10 +169,6 @@ def test_the_third_score_is_that_of_the_plan_with_shared_noise():
     reverse = hs.simulate(shared, without_dp=from_shared, emulate_secure_sums=True).privacy_cost
     assert cost.other_noise == reverse.private != cost.private == reverse.other_noise
     assert "with shared noise (this plan)" in reverse.describe()[0]
-
-
-def test_an_earlier_edition_trains_nothing_more():
-    assert read_both(write_job()[0].replace(f'"{LATEST_EDITION}"', '"0.5"'))[1] is None
 
 
 def test_a_large_job_is_not_repeated(monkeypatch):

@@ -11,7 +11,6 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, Cox, PerSite, Regression, Statistics, Study
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
-from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.offline_node import OfflineNode
 from hansa.errors import ConfigError, ResumeError
 from hansa.learners import Softmax
@@ -26,7 +25,6 @@ STUDY = Study(
     }
 )
 PLAN_FILE = """
-defaults = "0.5"
 protocol = { name = "analysis", query = { name = "statistics", columns = ["age"] } }
 data.source = "csv:*.csv"
 """
@@ -38,7 +36,7 @@ def ask(query, *, node="", west=60, tables=None, **settings):
 
 
 def make_training(**settings):
-    return hs.Plan(hs.FedAvg(rounds=2, cohort=3), Softmax(), target="died", defaults="0.5", **settings)
+    return hs.Plan(hs.FedAvg(rounds=2, cohort=3), Softmax(), target="died", **settings)
 
 
 def write_node(folder, policy=""):
@@ -69,7 +67,7 @@ def test_default_checker_is_that_of_a_node_that_joins(tmp_path):
 
 
 def test_plan_without_obstacles_gets_one_line():
-    run = ask(Statistics(("age",)), defaults="0.5")
+    run = ask(Statistics(("age",)))
 
     assert run.rehearsal == ("rehearsal: new nodes would admit this plan",)
     assert run.rehearsal[0] in run.summary() and run.rehearsal[0] in run._repr_html_()
@@ -82,18 +80,14 @@ def test_study_names_what_is_rounded_and_merged(tmp_path):
     tables = make_tables()
     tables["north"]["grade"] = tables["north"]["grade"].replace(3, np.nan)
 
-    lenient = ask(STUDY, tables=tables)
-    assert lenient.results["server"].tables["model"].kind == "regression"
-    assert lenient.rehearsal == (find_line(lenient, f'defaults = "{LATEST_EDITION}"'),)
-
-    for run in (ask(STUDY, tables=tables, defaults="0.5"), ask(STUDY, tables=tables, node=write_node(tmp_path))):
+    for run in (ask(STUDY, tables=tables), ask(STUDY, tables=tables, node=write_node(tmp_path))):
         assert run.results["server"].tables["model"].kind == "regression"
         assert find_line(run, "changed: model", "rounded") and find_line(run, "changed: cox", "grid")
 
 
 @pytest.mark.slow
 def test_study_names_the_model_that_a_rare_level_withholds():
-    run = ask(STUDY, defaults="0.5")
+    run = ask(STUDY)
 
     assert run.results["server"].tables["model"].kind == "withheld"
     assert find_line(run, "withheld: model", "'grade'", "rare_terms")
@@ -102,29 +96,29 @@ def test_study_names_the_model_that_a_rare_level_withholds():
 @pytest.mark.slow
 def test_output_per_site_is_an_obstacle_or_costs_one_analysis():
     ages = Statistics(("age",))
-    alone = ask(PerSite(ages), defaults="0.5").raise_if_failed()
+    alone = ask(PerSite(ages)).raise_if_failed()
     assert find_line(alone, "refused:", "per_site_output")
 
-    study = ask(Study({"all": ages, "each": PerSite(ages)}), defaults="0.5").raise_if_failed()
+    study = ask(Study({"all": ages, "each": PerSite(ages)})).raise_if_failed()
     assert "admit" in study.rehearsal[0] and find_line(study, "withheld: each", "per_site_output")
 
 
 @pytest.mark.slow
 def test_law_of_the_network_applies_the_same_rules():
-    plan = hs.Plan(Analysis(query=STUDY.analyses["cox"]), aggregation=SECURE, defaults="0.5")
+    plan = hs.Plan(Analysis(query=STUDY.analyses["cox"]), aggregation=SECURE)
     table = hs.data.load(make_tables())
 
     laws.runs_over_a_network(plan, table.partition(hs.data.ByColumn(table.party)))
 
 
 def test_small_site_is_mentioned():
-    run = ask(Regression(formula="age ~ died + site"), defaults="0.5", west=4).raise_if_failed()
+    run = ask(Regression(formula="age ~ died + site"), west=4).raise_if_failed()
 
     assert find_line(run, "1 of 3 sites is missing")
 
 
 def test_cohort_that_leaves_out_one_person_raises_no_warning():
-    run = ask(Statistics(("days",)), defaults="0.5", cohort={"younger": "age < 99"})
+    run = ask(Statistics(("days",)), cohort={"younger": "age < 99"})
 
     assert run.rehearsal and not any("warned" in line for line in run.rehearsal)
 
@@ -168,10 +162,9 @@ def test_research_run_has_no_rules_and_no_remark():
     assert run.checker is None and run.rehearsal == ()
 
 
-@pytest.mark.parametrize("defaults", ["", "0.5"])
-def test_arrays_are_no_tables_of_sites(defaults):
+def test_arrays_are_no_tables_of_sites():
     data = hs.data.from_parties({name: (np.eye(20), np.arange(20) % 2) for name in "abc"})
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), Softmax(), defaults=defaults), data)
+    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), Softmax()), data)
 
     assert run.checker is None and run.rehearsal == ()
 

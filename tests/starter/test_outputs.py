@@ -93,11 +93,10 @@ def test_negative_target_at_an_unread_site_causes_a_warning():
         hs.simulate(plan, hs.data.load(sites, target="cost"))
 
 
-@pytest.mark.parametrize(("edition", "column"), [("0.8", "relative_hazard"), ("0.7", "prediction")])
-def test_survival_model_names_its_output(edition, column):
+def test_survival_model_names_its_output():
     summary = start(lambda table: table.assign(died=table.index % 2), options="?event=died")
-    simulate("run", "--set", f'defaults="{edition}"')
+    simulate("run")
 
     assert "relative hazard of died" in summary
     for model in ("run", "run/model.safetensors"):
-        assert hansa("predict", model, "site-0.csv").splitlines()[0].endswith(f",{column}")
+        assert hansa("predict", model, "site-0.csv").splitlines()[0].endswith(",relative_hazard")

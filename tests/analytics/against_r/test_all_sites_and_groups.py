@@ -45,7 +45,7 @@ def ask(query, rows, **settings):
     if "optional_columns" in settings:
         tables = {name: site.dropna(axis=1, how="all") for name, site in tables.items()}
 
-    plan = hs.Plan(Analysis(query=query), aggregation=hs.secure_sum(), defaults="0.6", **settings)
+    plan = hs.Plan(Analysis(query=query), aggregation=hs.secure_sum(), **settings)
     return simulate_at_nodes(plan, hs.data.load(tables), NEW_NODE).raise_if_failed().results["server"]
 
 

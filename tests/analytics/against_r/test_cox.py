@@ -75,11 +75,10 @@ class Case:
         terms = FORMULAS[self.data] + (f" + strata({', '.join(self.strata)})" if self.strata else "")
         return f"coxph(Surv(entry, time, event) ~ {terms}, tables${self.data}, {self.arguments}, eps = 1e-11)"
 
-    def ask(self, oracle, *, defaults=None, **settings):
+    def ask(self, oracle, **settings):
         columns = {"entry": "entry", "time": "time", "event": "event", "strata": self.strata}
         query = Cox(formula=FORMULAS[self.data], **columns, **self.settings, **settings)
-        edition = {"defaults": defaults} if defaults else {}
-        plan = hs.Plan(Analysis(query=query), aggregation=hs.secure_sum(), **edition)
+        plan = hs.Plan(Analysis(query=query), aggregation=hs.secure_sum())
         data = hs.data.load(split_by_site(pd.DataFrame(oracle["tables"][self.data])), person="id")
         return hs.simulate(plan, data, progress=False).raise_if_failed().results["server"]
 
@@ -140,12 +139,12 @@ def test_robust_test_of_proportional_hazards_equals_r(oracle, place):
 @pytest.mark.parametrize("name", ["veteran", "cgd", "pbcseq"])
 def test_new_nodes_answer_a_model_by_site_exactly(oracle, name):
     name += " by site"
-    assert_equals_r(CASES[name].ask(oracle, defaults="0.5"), oracle[name])
+    assert_equals_r(CASES[name].ask(oracle), oracle[name])
 
 
 def test_new_nodes_round_a_model_whose_clusters_the_plan_chooses(oracle):
     name = "cgd by hospital by site"
-    answer = CASES[name].ask(oracle, defaults="0.5", likelihood_ratio_tests=("treat",))
+    answer = CASES[name].ask(oracle, likelihood_ratio_tests=("treat",))
     errors = oracle[name]["standard_error"]
     assert answer.columns["standard_error"] == [float(f"{error:.2g}") for error in errors]
 
@@ -158,7 +157,7 @@ def test_daily_grid_is_exact_unless_the_answer_says_that_it_was_merged(oracle, n
     expected = oracle[name]
     assert_equals_r(CASES[name].ask(oracle, grid=tuple(range(5300))), expected)
 
-    merged = CASES[name].ask(oracle, grid=tuple(range(5300)), defaults="0.5")
+    merged = CASES[name].ask(oracle, grid=tuple(range(5300)))
     assert "grid was merged" in str(merged)
     differences = np.subtract(merged.columns["coefficient"], expected["coefficient"])
     assert (np.abs(differences) < np.divide(expected["standard_error"], 2)).all()

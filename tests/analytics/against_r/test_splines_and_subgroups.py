@@ -62,6 +62,6 @@ def test_curves_equal_predict():
 
 def test_interaction_equals_cochrans_q_and_the_wald_test():
     sites = draw_sites()
-    answer = ask(Regression(formula="died ~ arm + age", family="logistic", by="ward"), sites, defaults="0.5")
+    answer = ask(Regression(formula="died ~ arm + age", family="logistic", by="ward"), sites)
     expected = run_r(INTERACTION, rows=pd.concat(sites.values()))
     np.testing.assert_allclose(expected, answer.notes["arm interaction_p_value"], rtol=1e-6)

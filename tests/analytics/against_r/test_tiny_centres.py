@@ -44,7 +44,7 @@ def draw_centres(sizes=(90, 80, 70, 9, 4, 3, 1)):
 
 def ask(query, rows, per_site_output=False, check_implied_counts=False):
     tables = {name: site.drop(columns="hospital") for name, site in rows.groupby("hospital")}
-    plan = hs.Plan(Analysis(query=query), aggregation=hs.secure_sum(), defaults="0.6")
+    plan = hs.Plan(Analysis(query=query), aggregation=hs.secure_sum())
     with tempfile.TemporaryDirectory() as folder:
         node = Path(folder, "node.toml")
         node.write_text(NODE.format(per_site_output, check_implied_counts).lower())

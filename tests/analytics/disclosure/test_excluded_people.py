@@ -32,7 +32,7 @@ def test_every_model_keeps_its_confounder(model):
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_node_of_an_earlier_edition_leaves_nobody_out(model):
+def test_node_that_checks_implied_counts_leaves_nobody_out(model):
     refused = run(MODELS[model]("treated + troponin"), policy=change_rules(POLICY, check_implied_counts=True))
     assert "'troponin'" in refused.cause
 

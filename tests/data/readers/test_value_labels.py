@@ -162,7 +162,6 @@ def test_a_vertical_run_on_labelled_files_equals_that_on_codes(tmp_path):
         guest = write_site(tmp_path / f"guest.{suffix}", rows[["id", "age", "died"]])
         host = write_site(tmp_path / f"host.{suffix}", rows[["id", "sex", "cancer", "smoking"]])
         text = f"""
-            defaults = "0.7"
             protocol.name = "mpc_regression"
             cohort.answered = "smoking <> 9"
             variables = {{ sex = "sex = 2", cancer = "cancer + 0", smoking = "smoking < 3" }}

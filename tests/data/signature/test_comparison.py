@@ -23,6 +23,7 @@ from tests.deployment.federation import drive
 from tests.deployment.table_sites import start_sites
 
 METHODS = {"boosted_trees": "boosting", "softmax": "fedavg", "mlp": "fedavg"}
+LENIENT = {"require_same_classes": False}
 
 
 @pytest.mark.parametrize(
@@ -82,7 +83,6 @@ def make_plan(files, learner="boosted_trees", west=(), **tables):
     sites = {site: {"path": str(file)} for site, file in files.items()}
     sites["west"].update(west)
     tables = {
-        "defaults": "0.6",
         "protocol": {"name": METHODS[learner], "rounds": 2},
         "learner": {"name": learner},
         "data": {"source": "csv:?target=denied&task=classification", "sites": sites},
@@ -124,12 +124,9 @@ def test_rehearsal_stops_and_its_mapping_gives_the_clean_model(tmp_path, learner
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "tables", [{"defaults": "0.5"}, {"defaults": ""}, {"deployment": {"require_same_classes": False}}]
-)
-def test_earlier_edition_only_warns(tmp_path, tables):
-    with pytest.warns(UserWarning, match="site 'west' codes the outcome 'denied'|such codes stop a run"):
-        hs.simulate(make_plan(write_loans(tmp_path, number_outcome), **tables)).raise_if_failed()
+def test_plan_that_allows_other_classes_only_warns(tmp_path):
+    with pytest.warns(UserWarning, match="site 'west' codes the outcome 'denied'"):
+        hs.simulate(make_plan(write_loans(tmp_path, number_outcome), deployment=LENIENT)).raise_if_failed()
 
 
 @pytest.mark.slow
@@ -153,8 +150,8 @@ def test_hub_stops_the_run_and_its_mapping_mends_the_node(tmp_path):
     assert mended.status == "completed", mended.cause
     assert "warning" not in events
 
-    earlier, events, _ = run_on_nodes(tmp_path / "earlier", files, make_plan(files, defaults="0.5"))
-    assert earlier.status == "completed"
+    lenient, events, _ = run_on_nodes(tmp_path / "lenient", files, make_plan(files, deployment=LENIENT))
+    assert lenient.status == "completed"
     assert "warning: site 'west' codes the outcome 'denied'" in events
 
 
@@ -183,7 +180,6 @@ def test_query_counts_russian_truth_words_under_their_spelling(tmp_path, other):
     plan, _ = parse(
         to_toml(
             {
-                "defaults": "0.6",
                 "protocol": protocol,
                 "aggregation": [{"name": "secure_sum"}],
                 "data": {"source": f"csv:{tmp_path}/*.csv"},
@@ -198,7 +194,7 @@ def test_query_counts_russian_truth_words_under_their_spelling(tmp_path, other):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("options", ["", "&categories=ordinal&missing=keep", "&drop_first=yes&missing=keep"])
-def test_plan_without_an_edition_compares_sites_with_unlisted_or_missing_levels(tmp_path, options):
+def test_simulation_compares_sites_with_unlisted_or_missing_levels(tmp_path, options):
     odd_value = None if options else "diverse"
     write_loans(tmp_path, lambda table: table.assign(sex=table.sex.mask(table.index % 30 == 0, odd_value)))
     tables = {
@@ -217,7 +213,6 @@ def test_single_level_without_an_indicator_is_compared(tmp_path):
     for file in write_loans(tmp_path, lambda table: table).values():
         file.write_text(file.read_text().replace("female", "male"))
     tables = {
-        "defaults": "0.6",
         "protocol": {"name": "fedavg", "rounds": 1},
         "learner": {"name": "softmax"},
         "data": {"source": f"csv:{tmp_path}/sites/*.csv?target=denied&drop_first=yes"},

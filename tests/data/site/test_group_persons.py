@@ -50,7 +50,7 @@ def binding(tmp_path):
 
 def make_plan(group, job=TREES, feature="her"):
     preparation = f'preparation = {{ task = "classification", split_by = "group:{group}" }}'
-    return hs.plan.parse(f'defaults = "0.5"\ntarget = "ill"\nfeatures = ["{feature}"]\n{preparation}\n{job}', {})[0]
+    return hs.plan.parse(f'target = "ill"\nfeatures = ["{feature}"]\n{preparation}\n{job}', {})[0]
 
 
 def review(binding, plan):

@@ -151,7 +151,7 @@ def test_trees_never_build_the_matrix(tmp_path, short_and_long, monkeypatch):
 def test_rehearsal_pools_the_same_features(tmp_path, short_and_long):
     wards = {"a": ("east", "west"), "b": ("annex", "east", "")}
     sites = {name: Address(Source.parse(write_table(tmp_path / f"{name}.csv", wards[name])), {}) for name in wards}
-    plan = hs.Plan(hs.FederatedGBDT(), hs.learners.BoostedTrees(), hs.secure_sum(), target="ill", defaults="0.5")
+    plan = hs.Plan(hs.FederatedGBDT(), hs.learners.BoostedTrees(), hs.secure_sum(), target="ill")
 
     short, long = short_and_long(lambda: read_sites(plan, sites, test=0.2, seed=0, min_rows=5))
     np.testing.assert_array_equal(long.x, short.x, strict=True)

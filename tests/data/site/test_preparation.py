@@ -40,9 +40,7 @@ def source(tmp_path):
 
 def plan_trees(**preparation):
     trees = hs.learners.BoostedTrees()
-    return hs.Plan(
-        hs.FederatedGBDT(rounds=1), trees, hs.secure_sum(), defaults="0.5", target="sick", preparation=preparation
-    )
+    return hs.Plan(hs.FederatedGBDT(rounds=1), trees, hs.secure_sum(), target="sick", preparation=preparation)
 
 
 def list_patients(data, side):

@@ -1,0 +1,80 @@
+"""The table of defaults fills the settings that a plan leaves open, whatever its line ``defaults`` says."""
+
+import pytest
+
+import hansa as hs
+from hansa.core.pipeline import stages
+from hansa.plan import parse
+from hansa.plan.defaults import conditions, filling
+from hansa.plan.defaults.table import DEFAULTS, Default
+from hansa.plan.plan import format_resolved
+
+STAGES = """
+protocol = {{ name = "fedavg", cohort = 4 }}
+learner = {{ name = "softmax" }}
+aggregation = [{{ name = "clip", clip_norm = 1.0 }}, {{ name = "secure_sum"{settings} }}]
+"""
+PLANS = {
+    "logistic": (
+        'protocol = "fedavg"\nlearner = "softmax"',
+        lambda **fields: hs.Plan(hs.FedAvg(), hs.learners.Softmax(), **fields),
+    ),
+    "trees": (
+        'protocol = "boosting"\nlearner = "boosted_trees"\naggregation = [{ name = "secure_sum" }]',
+        lambda **fields: hs.Plan(hs.FederatedGBDT(), hs.learners.BoostedTrees(), hs.secure_sum(), **fields),
+    ),
+}
+
+
+@pytest.fixture
+def row_for_bits(monkeypatch):
+    rows = (Default("aggregation", ("secure_sum",), {"bits": 24}),)
+    monkeypatch.setattr(filling, "DEFAULTS", DEFAULTS._replace(rows=rows))
+
+
+@pytest.mark.parametrize(("settings", "bits"), [("", 24), (", bits = 16", 16), (", bits = 32", 32)])
+def test_a_stage_in_a_file_gets_the_values_that_its_table_lacks(row_for_bits, settings, bits):
+    plan, _ = parse(STAGES.format(settings=settings), {})
+    assert stages(plan.aggregation) == [hs.clip(1.0), hs.secure_sum(bits=bits)]
+
+
+@pytest.mark.parametrize(("settings", "bits"), [({}, 24), ({"bits": 16}, 16), ({"bits": 32}, 32)])
+def test_a_stage_object_gets_the_values_that_it_was_not_given(row_for_bits, settings, bits):
+    aggregation = hs.clip(1.0) | hs.secure_sum(**settings)
+    plan = hs.Plan(hs.FedAvg(cohort=4), hs.learners.Softmax(), aggregation)
+    assert stages(plan.aggregation) == [hs.clip(1.0), hs.secure_sum(bits=bits)]
+
+
+def test_each_row_names_known_conditions():
+    assert [name for row in DEFAULTS.rows for name in row.when if not hasattr(conditions, name)] == []
+
+
+@pytest.mark.parametrize("name", PLANS)
+@pytest.mark.parametrize("defaults", ["0.8", "0.5"])
+def test_the_line_defaults_changes_nothing(name, defaults):
+    text, make = PLANS[name]
+    plain, _ = parse(f'target = "ill"\n{text}', {})
+    from_file, _ = parse(f'defaults = "{defaults}"\ntarget = "ill"\n{text}', {})
+
+    assert plain.preparation["standardize"] == "auto"
+    for plan in (from_file, make(target="ill", defaults=defaults), make(target="ill")):
+        assert plan == plain
+        assert plan.digest == plain.digest
+        assert format_resolved(plan) == format_resolved(plain)
+
+
+@pytest.mark.parametrize(
+    ("lines", "loss"),
+    [
+        ('preparation.task = "regression"', "squared_error"),
+        ('data.source = "csv:a.csv?target=y&task=regression"', "squared_error"),
+        ('target = "Y"\ndata.source = "csv:a.csv?target=y&task=regression"', "squared_error"),
+        ('target = "z"\ndata.source = "csv:a.csv?target=y&task=regression"', "log_loss"),
+        ('variables.y = "x > 1"\ndata.source = "csv:a.csv?target=y&task=regression"', "log_loss"),
+        ('preparation = { task = "regression", exposure = "years" }', "poisson"),
+        ('format = "hansa.plan/2"\ndata.source = "csv:a.csv?target=y&task=regression"', "log_loss"),
+    ],
+)
+def test_trees_get_the_loss_of_the_stated_task_unless_the_plan_is_stored(lines, loss):
+    plan, _ = parse(f'{lines}\nprotocol = "boosting"\nlearner = "boosted_trees"', {})
+    assert plan.learner.loss == loss
