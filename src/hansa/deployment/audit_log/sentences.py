@@ -84,7 +84,7 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
     "set-back": ("The run was set back",),
     "recalled": ("The hub announced that {name} was revoked",),
     "policy-changed": ("{by} changed the policy for {submitter} on {data}: {diff}",),
-    "policy-migrated": ("The policy's defaults changed. {change}",),
+    "policy-migrated": ("An upgrade migrated the policy: {change}",),
     "reloaded": (
         "The settings were reloaded, with changes to {changed}; the policy was relaxed in {relaxed}",
         "The settings were reloaded, with changes to {changed}",

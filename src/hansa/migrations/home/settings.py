@@ -22,7 +22,7 @@ from hansa.migrations.home import policy
 from hansa.migrations.settings_files import upgrade_machine_settings
 
 _STALE_DIGESTS: Final = (
-    "Every plan has a new digest, so plan_digests allows none of the plans that it lists; list their new digests"
+    "every plan has a new digest, so plan_digests allows none of the plans that it lists; list their new digests"
 )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import tomllib
 from collections.abc import Mapping
 from functools import reduce
@@ -27,7 +28,7 @@ def edit_settings(text: str, values: Mapping[Place, Any]) -> str:
     original = tomllib.loads(text)
     expected = upgrade_machine_settings(tomllib.loads(text))
 
-    try:
+    with contextlib.suppress(TOMLKitError, tomllib.TOMLDecodeError):
         document = tomlkit.parse(text)
         _rename_keys(document, original, expected)
 
@@ -40,13 +41,10 @@ def edit_settings(text: str, values: Mapping[Place, Any]) -> str:
             set_value(expected, place, value)
             edited = _write_value(edited, place, value)
 
-        is_faithful = tomllib.loads(edited) == expected
-    except TOMLKitError, tomllib.TOMLDecodeError:
-        is_faithful = False
+        if tomllib.loads(edited) == expected:
+            return edited
 
-    if not is_faithful:
-        raise ConfigError("the file's layout does not allow the edit")
-    return edited
+    raise ConfigError("the file's layout does not allow the edit")
 
 
 def _rename_keys(item: Any, old: Any, new: Any) -> None:
