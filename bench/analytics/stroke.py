@@ -86,8 +86,7 @@ def _prepare(folder: Path) -> Path:
 
     folder.mkdir()
     (folder / "data").symlink_to(find_data(STUDY, "data"))
-    edition = ""
-    (folder / "study.toml").write_text(edition + find_data(STUDY, "study.toml").read_text())
+    (folder / "study.toml").write_text(find_data(STUDY, "study.toml").read_text())
     return folder
 
 

@@ -27,7 +27,6 @@ from bench.jobs.namespace import measure_in_namespace
 from bench.jobs.nodes import HANSA, add_latency, start_nodes, train_on_nodes
 from bench.peers.deployed.services import open_services
 from bench.public_data import find_data
-from hansa.core.editions import LATEST_EDITION
 from tests.releases.live import CURRENT
 
 # The wheel xgboost-cpu lacks the federated plugin. The full one also requires NCCL, which only GPUs use.
@@ -43,16 +42,16 @@ _SITE_ROWS: Final = {"north": slice(0, 2000), "south": slice(2000, 3250), "west"
 _MAX_LOSS_GAP: Final = 0.08
 """The two systems hold out different rows, about 800 each, so their losses differ by chance."""
 _PLAN: Final = """\
-{edition}
 name = "churn"
 target = "churn"
 
 [protocol]
 name = "boosting"
-{rounds}
+{protocol}
 
 [learner]
 name = "boosted_trees"
+{learner}
 
 [[aggregation]]
 name = "clip"  # it does not change histograms
@@ -64,6 +63,8 @@ name = "secure_sum"
 [data]
 source = "csv:{folder}/*.csv"
 """
+_EXACT_PROTOCOL: Final = "rounds = {trees}\npropose_trees = false"
+_EXACT_LEARNER: Final = "max_depth = 6\nmax_bins = 64\ncolsample_bynode = 1.0"
 
 
 class _Timing(NamedTuple):
@@ -114,9 +115,9 @@ def _write_sites() -> Iterator[list[Path]]:
 
 def _write_plan(files: Sequence[Path], trees: int | None) -> Path:
     """Write a plan for so many exact trees, or for the default job."""
-    settings = {"edition": "", "rounds": f"rounds = {trees}"}
-    if trees is None:
-        settings = {"edition": f'defaults = "{LATEST_EDITION}"', "rounds": ""}
+    settings = {"protocol": "", "learner": ""}
+    if trees is not None:
+        settings = {"protocol": _EXACT_PROTOCOL.format(trees=trees), "learner": _EXACT_LEARNER}
 
     plan_file = files[0].with_name("plan.toml")
     plan_file.write_text(_PLAN.format(**settings, folder=plan_file.parent), encoding="utf-8")

@@ -63,7 +63,7 @@ def measure_against_release(size: Size) -> Iterator[Figure]:
     trees = size.of(8, 3)
     plan = _TREES_PLAN.format(trees=trees, shape="")
     plan_of_same_trees = _TREES_PLAN.format(trees=trees, shape=_FORMER_SHAPE)
-    former_plan = f"{plan}"  # an earlier release needs this line for its best defaults
+    former_plan = f'defaults = "0.5"\n{plan}'  # an earlier release needs this line for its best defaults
 
     release = _find_release("0.5.0")
     for rows in (2000,) if size.quick else (2000, 4000):
@@ -99,7 +99,7 @@ def measure_scorecard(size: Size) -> Iterator[Figure]:
     """
     table = _generate_table(size.of(100_000, 3000))
     table = table[[*table.columns.drop("ill")[: size.of(_SCORECARD_COLUMNS, 4)], "ill"]]
-    (former,) = _run_jobs(_find_release("0.7.0"), table, "ill", [f"{_SCORECARD_PLAN}"])
+    (former,) = _run_jobs(_find_release("0.7.0"), table, "ill", [f'defaults = "0.7"\n{_SCORECARD_PLAN}'])
     (current,) = _run_jobs(CURRENT, table, "ill", [_SCORECARD_PLAN])
 
     baseline = "Hansa 0.7.0"

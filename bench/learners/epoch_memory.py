@@ -14,7 +14,6 @@ import numpy as np
 import hansa as hs
 from bench.figure import Figure, Figures, Size, Unavailable
 from bench.memory import read_own_peak, require_proc
-from hansa.core.editions import LATEST_EDITION
 
 
 def measure(size: Size) -> Figures:
@@ -53,7 +52,7 @@ def _run_round(model: str, images: int, epochs: int) -> float:
     }
 
     learner = hs.learners.Torch(model=module, optimizer=hs.SGD(0.001), epochs=epochs, batch_size=100)
-    plan = hs.Plan(hs.FedAvg(rounds=1), learner, defaults=LATEST_EDITION)
+    plan = hs.Plan(hs.FedAvg(rounds=1), learner)
     hs.simulate(plan, hs.data.from_parties(sites, test=0), workers=1, progress=False).raise_if_failed()
     return read_own_peak() / 1e6
 

@@ -61,7 +61,8 @@ def time_run(aggregation: Aggregation[Any, Any], size: Size, parties: int = PART
     protocol = hs.FederatedGBDT(
         rounds=size.of(6, 2), reveal_histograms=True, evaluation=hs.Evaluation(every=0, parties=0)
     )
-    plan = hs.Plan(protocol, hs.learners.BoostedTrees(max_depth=size.of(DEPTH, 2), max_bins=BINS), aggregation)
+    trees = hs.learners.BoostedTrees(max_depth=size.of(DEPTH, 2), max_bins=BINS, colsample_bynode=1.0)
+    plan = hs.Plan(protocol, trees, aggregation)
     timer = BlockTimer(rounds=1, warm=1)
     run = hs.simulate(plan, data, trackers=[timer], progress=False).raise_if_failed()
 
@@ -109,8 +110,8 @@ def measure_against_xgboost(size: Size) -> Figures:
     x, y = make_mixed_table(size.of(200_000, 300), size.of(40, 4), binary=size.of(15, 2))
     rounds = size.of(20, 2)
     data = hs.data.arrays(x, y).partition(hs.data.IID(), parties=PARTIES, test=0.0)
-    trees = hs.learners.BoostedTrees(max_depth=DEPTH, max_bins=BINS)
-    plan = hs.Plan(hs.FederatedGBDT(rounds=rounds), trees, hs.secure_sum())
+    trees = hs.learners.BoostedTrees(max_depth=DEPTH, max_bins=BINS, colsample_bynode=1.0)
+    plan = hs.Plan(hs.FederatedGBDT(rounds=rounds, propose_trees=False), trees, hs.secure_sum())
     pooled = XGBClassifier(
         n_estimators=rounds, max_depth=DEPTH, max_bin=trees.max_bins, learning_rate=trees.learning_rate, n_jobs=1
     )

@@ -22,7 +22,7 @@ from hansa.learners import BoostedTrees
 from hansa.learners.metrics import roc_auc
 
 BANKS: Final = ("guest", "host_1", "host_2")
-BOOSTED: Final = (50, BoostedTrees(max_depth=4, learning_rate=0.2))
+BOOSTED: Final = (50, BoostedTrees(max_depth=4, learning_rate=0.2, colsample_bynode=1.0))
 FOREST: Final = (
     1,
     BoostedTrees(max_depth=8, learning_rate=1.0, num_parallel_tree=50, subsample=0.6, colsample_bynode=0.4),

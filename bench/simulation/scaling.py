@@ -75,7 +75,11 @@ def _decentralized(shape: Shape) -> Job:
 
 def _boosting(shape: Shape) -> Job:
     protocol = hs.FederatedGBDT(rounds=shape.rounds, reveal_histograms=True)
-    return hs.Plan(protocol, hs.learners.BoostedTrees(max_depth=4)), _partition(shape), {}
+    return (
+        hs.Plan(protocol, hs.learners.BoostedTrees(max_depth=4, max_bins=64, colsample_bynode=1.0)),
+        _partition(shape),
+        {},
+    )
 
 
 def _statistics(shape: Shape) -> Job:

@@ -39,7 +39,6 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 
 | Key | Content | In the digest |
 |---|---|---|
-| `defaults` | The [edition of the defaults](../start/concepts.md#editions), `"0.8"` in a new plan | its values |
 | `starter` | Marks a linear model that `hansa init` chose, so that `--set` with a setting of trees selects trees | no |
 | `seed` | The seed of all public randomness | yes |
 | `published_constructions_only` | Selects [published constructions](cryptographic-constructions.md), and rejects the plan if it needs another | yes |
@@ -55,7 +54,7 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | `targets` | In place of `target`, [several findings](data-sources.md#several-findings) with one output each | yes |
 | `optional_columns` | [Columns that some sites may lack](../analyse/cohorts.md#columns-that-some-sites-lack) | yes |
 | `[embeddings]` | The [frozen backbone](data-sources.md#embedded-columns) of each column of image paths or texts, as `"hf:NAME"` | yes |
-| `embed_whole` | Whether those backbones [read all of an image or a long text](data-sources.md#backbones), as with `defaults = "0.8"` | yes |
+| `embed_whole` | Whether those backbones [read all of an image or a long text](data-sources.md#backbones), as they do by default | yes |
 | `[preparation]` | [How each site's rows become examples](components/sources.md#options-of-all-tables) | yes |
 | `[codebook]` | Categories, fill values and scales on which the parties' tables agree | yes |
 | `name` | A label for the run | yes |
@@ -66,6 +65,7 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | `[deployment]` | [Who takes part over a network](#deployment) | no |
 | `[search]` | A [hyperparameter search](#search) | no |
 | `[grid]` | An [experiment grid](#grid) | no |
+| `defaults` | Accepted, and without effect | no |
 """
 
 
@@ -74,7 +74,7 @@ TABLE_OPTIONS_INTRODUCTION = """\
 ## Options of all tables
 
 A plan can also set these in its `[preparation]` table, which applies at every node: {in_plans}.
-With `defaults = "0.8"`, `missing` and `standardize` follow from the learner. [File formats and data preparation](../data-sources.md) says how values are read."""
+Unless they are stated, `missing` and `standardize` follow from the learner. [File formats and data preparation](../data-sources.md) says how values are read."""
 
 
 def render_settings(component: Any, omit: Collection[str] = ()) -> Iterator[str]:

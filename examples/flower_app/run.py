@@ -35,7 +35,7 @@ def train_federated():
     shutil.rmtree("runs/heart-1", ignore_errors=True)
 
     run_hansa("import", "flower", ".", "--parties", "4")
-    run_hansa("simulate", "plan.toml", "--set", 'defaults="0.8"', "--set", f"aggregation={SECURE_AGGREGATION}")
+    run_hansa("simulate", "plan.toml", "--set", f"aggregation={SECURE_AGGREGATION}")
 
     model = task.make_model()
     model.load_state_dict(load_file("runs/heart-1/model.safetensors"))

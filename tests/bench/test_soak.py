@@ -2,7 +2,6 @@
 
 import sqlite3
 import time
-import tomllib
 from collections import Counter
 from contextlib import closing
 from types import SimpleNamespace
@@ -14,9 +13,8 @@ import pytest
 from bench.deployment.soak.consortium import Consortium, Submission
 from bench.deployment.soak.incidents import check_pause, check_refusal, check_renewals
 from bench.deployment.soak.leftovers import list_leftovers
-from bench.deployment.soak.workload import MIX, Request, make_rows
+from bench.deployment.soak.workload import Request, make_rows
 from bench.deployment.soak.year import MAX_GROWTH, Cost, compare_costs
-from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.identity.certificates import BACKDATE
 from tests.releases.harness import write_text
 
@@ -36,15 +34,7 @@ def make_training(status, *, waiting_for="", remedy="", round=3):
     return Submission(Request(0), Mock(id="a1", view=view, waiting_for=waiting_for), ("east",), month=0)
 
 
-def test_plans_have_the_current_edition_only_after_the_upgrade():
-    assert Request(0).format_plan(4, "the starter") == "the starter"
-    for request in map(Request, range(1, len(MIX))):
-        assert "defaults" not in tomllib.loads(request.format_plan(4))
-        assert tomllib.loads(request.format_plan(4, "the starter"))["defaults"] == LATEST_EDITION
-
-
 def test_accurate_model_that_differs_from_the_first_is_a_fault(consortium):
-    consortium._starter = "the starter"
     training = make_training("completed")
     result = training.job.fetch()
     result.predict.return_value = make_rows("east", 0)[:, 3]

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import hansa as hs
 from hansa.config.toml import to_toml
-from hansa.core.editions import LATEST_EDITION
 from hansa.vertical import PredictionRequest
 from tests.docs.planted_sites import DIAGNOSES, ID, SITES
 from tests.generated.small_driver import REFERENCE
@@ -140,7 +139,6 @@ def _describe_vertical(job):
         roles["guest"] += "&weight=age"
 
     return {
-        "defaults": LATEST_EDITION,
         "published_constructions_only": True,
         "protocol": {"name": job, **VERTICAL[job]},
         "data": {"roles": roles},

@@ -76,7 +76,6 @@ TRAINING = read_block(
 )
 PRIVATE_TRAINING = f"{TRAINING}\n[privacy]\nepsilon = 1.0\n"
 QUERY = """
-defaults = "0.7"
 name = "hearts"
 
 [protocol]

@@ -97,9 +97,7 @@ def test_nodes_give_the_results_of_the_simulation(folder, monkeypatch):
             await fed.until(lambda: all(node.datasets for node in list_nodes()))
             await asyncio.to_thread(submit)
 
-    # The training plans have no edition, so the bindings above repeat their test share.
-    with pytest.warns(UserWarning, match=r"nodes take \[data\] test from their bindings"):
-        drive(scenario(), 600)
+    drive(scenario(), 600)
 
     assert str(results["query"].answer) == str(hs.simulate(query, progress=False).results["server"])
 

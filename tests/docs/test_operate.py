@@ -109,8 +109,7 @@ def test_network_page_lists_all_ports_and_names() -> None:
         for name, hint in get_type_hints(kind).items()
         if hint in (Address, Address | None)
     }
-    # "health" is the former spelling of "metrics_listen".
-    assert listening - {"address", "health"} == {"listen", "metrics_listen"}, "another port: describe it"
+    assert listening - {"address"} == {"listen", "metrics_listen"}, "another port: describe it"
 
 
 def test_every_member_kind_is_documented() -> None:

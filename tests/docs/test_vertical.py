@@ -16,7 +16,6 @@ from sklearn.metrics import roc_auc_score
 import hansa as hs
 from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import File, read_steps
-from hansa.core.editions import LATEST_EDITION
 from tests.docs.pages import DOCS
 from tests.docs.tutorials import follow_to_the_end
 
@@ -67,7 +66,7 @@ def test_regression_predicts_as_a_pooled_fit(tmp_path: Path, monkeypatch: pytest
     hosts = 'data.roles.host.telecom = "csv:telecom.csv?ids=customer"\n'
     files["linear.toml"] = hosts + (
         'data.roles.guest = "csv:bank.csv?ids=customer&target=defaulted"\n'
-        f'defaults = "{LATEST_EDITION}"\nprotocol = {{ name = "mpc_regression", l2 = 0.0 }}'
+        'protocol = { name = "mpc_regression", l2 = 0.0 }'
     )
     prediction = hosts + 'data.roles.guest = "csv:applicants.csv?ids=customer"\ninputs.model = "run:linear"\n'
     files["batch.toml"] = prediction + 'protocol.name = "joint_prediction"'

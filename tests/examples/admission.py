@@ -81,7 +81,6 @@ def check_admission(plan, folder, rehearsal=None):
 
     Without the lines of a finished ``rehearsal``, they are those with which a run on stand-in data would end.
     """
-    assert plan.preparation, "the plan lacks the edition of defaults"
     plan = replace(plan.for_parties(3), inputs={})  # this hub has no earlier runs
     if rehearsal is None:
         role_data = {role: make_parties(names) for role, names in name_sites(plan).items()}

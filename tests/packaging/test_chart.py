@@ -12,7 +12,6 @@ from unittest import mock
 import pytest
 import yaml
 
-from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.settings import (
     HubSettings,
@@ -27,12 +26,12 @@ from tests.packaging.pods import CHART, GATEWAYS, HELM, read_pod, render
 pytestmark = pytest.mark.skipif(HELM is None, reason="needs helm; conda-forge has it as kubernetes-helm")
 
 
-def read_settings(rendered: str, reads_variables: bool = True):
+def read_settings(rendered: str):
     """Return the settings that the pod's main container gets."""
     spec, files = read_pod(rendered)
     ((name, text),) = files.items()
     variables = {item["name"]: item["value"] for item in spec["containers"][0]["env"]}
-    with mock.patch.dict(os.environ, variables if reads_variables else {}):
+    with mock.patch.dict(os.environ, variables):
         return parse(HubSettings if name == "hub.toml" else NodeSettings, text, Path(variables["HANSA_HOME"], name))
 
 
@@ -85,15 +84,6 @@ def test_settings_file_is_mounted_unchanged(values: dict[str, str], text: str) -
 
     assert list(read_pod(rendered)[1].values()) == [text]
     assert str(read_settings(rendered).metrics_listen) == "0.0.0.0:9464"
-
-
-@pytest.mark.parametrize("values", [{"address": "wss://h/hansa"}, {**GATEWAYS, "gateway.settings.spool": "8000000000"}])
-def test_earlier_image_gets_the_same_settings_without_variables(values: dict[str, str]) -> None:
-    earlier = render("x", image="registry:5000/hansa:0.4.0", **values).stdout
-    gateway = template_gateway().replace(f'defaults = "{LATEST_EDITION}"', 'defaults = "0.4"')  # that image's newest
-    current = render("x", settings=gateway if "role" in values else "", **values).stdout
-
-    assert read_settings(earlier, reads_variables=False) == read_settings(current)
 
 
 def test_schema_lists_the_gateways_settings_because_a_misspelled_variable_would_be_ignored() -> None:

@@ -79,7 +79,7 @@ def offer_tables(site, settings):
 
 
 def run_plan(hub, nodes, name, plan):
-    hub.run("tee", "/tmp/plan.toml", stdin=f'defaults = "0.5"\nname = "{name}"\n{plan}')
+    hub.run("tee", "/tmp/plan.toml", stdin=f'name = "{name}"\n{plan}')
     run = json.loads(hub.run("hansa", "submit", "/tmp/plan.toml", "--json"))["run"]
     for node in nodes:
         approve(hub, node, run)

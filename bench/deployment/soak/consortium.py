@@ -168,8 +168,8 @@ class Consortium(Federation):
 
     # Runs
 
-    def adopt_current_edition(self) -> None:
-        """Have ``hansa init`` write the plan of all further trainings, and use its edition for the other plans too."""
+    def write_starter(self) -> None:
+        """Have ``hansa init`` write the plan of all trainings."""
         tables = [f"{site}.csv" for site in self.sites]
         self.output(CURRENT, SUBMITTERS[0], "init", STARTER, "--target", "ill", "--data", *tables)
         self._starter = (self.folder / STARTER).read_text(encoding="utf-8")
@@ -179,8 +179,7 @@ class Consortium(Federation):
         for batch in range(len(MIX) // BATCH):
             numbers = range(self._next_number, self._next_number + BATCH)
             self._next_number += BATCH
-            rounds = 30 if interrupt else 2
-            submissions = [self.submit_request(Request(number, rounds), sites) for number in numbers]
+            submissions = [self.submit_request(Request(number), sites) for number in numbers]
 
             if interrupt is not None and batch == 0:
                 self.wait_until_under_way(submissions[0])
@@ -193,7 +192,7 @@ class Consortium(Federation):
 
     def submit_request(self, request: Request, sites: Sequence[str]) -> Submission:
         """Submit a run over some sites."""
-        write_text(self.folder / "plan.toml", request.format_plan(len(sites), self._starter))
+        write_text(self.folder / "plan.toml", request.format_plan(self._starter))
         submitter = hs.connect(self.folder / SUBMITTERS[request.number % len(SUBMITTERS)])
         job = submitter.submit(self.folder / "plan.toml", "patients", parties=sites)
         self.jobs.append(job)
@@ -258,7 +257,7 @@ class Consortium(Federation):
         if not request.is_answered_by(result, sites, month):
             self.report(f"{submission} has a wrong result")
 
-        if compare and self._starter and request.kind == "training":
+        if compare and request.kind == "training":
             scores = score_new_patients(result)
             difference = np.abs(scores - self.first_scores.setdefault((sites, month), scores)).max()
             if not difference < 1e-6:

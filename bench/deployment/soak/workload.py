@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hansa.core.editions import LATEST_EDITION
 from hansa.remote import RemoteRun
 
 MIX: Final = ("training", "query", "cohort", "query", "query", "study", "query", "cohort", "query", "query")
@@ -46,10 +45,9 @@ def score_new_patients(result: RemoteRun) -> NDArray[np.float64]:
 
 
 class Request(NamedTuple):
-    """The run with this number. ``rounds`` applies if it is a training before the end of the upgrade."""
+    """The run with this number."""
 
     number: int
-    rounds: int = 2
 
     @property
     def kind(self) -> str:
@@ -68,18 +66,10 @@ class Request(NamedTuple):
             return -1.0
         return round(-0.9 + self.number % 100 * 0.015 + self.number * 1e-6, 6)
 
-    def format_plan(self, sites: int, starter: str = "") -> str:
-        """Return its plan as TOML: in the current edition once there is a ``starter`` plan, and until then for 0.4.0."""
-        if not starter:
-            return self._format_without_edition(sites)
+    def format_plan(self, starter: str) -> str:
+        """Return its plan as TOML. That of a training is ``starter``."""
         if self.kind == "training":
             return starter
-        return f'defaults = "{LATEST_EDITION}"\n{self._format_without_edition(sites)}'
-
-    def _format_without_edition(self, sites: int) -> str:
-        if self.kind == "training":
-            protocol = f'protocol = {{ name = "fedavg", rounds = {self.rounds}, cohort = {sites}, quorum = 1.0 }}\n'
-            return f'seed = {self.number}\n{_SECURE_SUM}{protocol}learner = {{ name = "softmax" }}\n'
 
         query = f'{{ name = "statistics", columns = ["{self.column}"] }}'
         if self.kind == "study":

@@ -47,7 +47,7 @@ def measure(size: Size) -> Iterator[Figure]:
     with Consortium(folder) as consortium:
         consortium.show(f"the homes and logs are in {folder}, and stay there if anything fails")
         consortium.found(CURRENT, NODES)
-        consortium.adopt_current_edition()
+        consortium.write_starter()
         consortium.run_mix(NODES)  # the first period must not pay for cold caches
         first, last = _Year(consortium, runs=size.of(1000, 100)).run()
 

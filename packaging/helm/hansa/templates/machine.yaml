@@ -23,11 +23,7 @@ metadata:
   name: {{ $name }}
   labels: {{ $labels }}
 data:
-  {{- if regexMatch `:v?0\.[1-4]\.0\b` .Values.image }}
-  {{ $file }}: {{ include "hansa.settingsOfEarlierImages" . | quote }}
-  {{- else }}
   {{ $file }}: {{ .Values.settings | default "" | quote }}
-  {{- end }}
 ---
 {{- if or $hub $gateway }}
 apiVersion: v1
