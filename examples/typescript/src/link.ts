@@ -220,6 +220,7 @@ export class Link {
   }
 
   private refuse({ run, seq }: Sending, reason: string): void {
+    log(`rejected a message: ${reason}`);
     this.lane(run).received = seq;
     this.stream?.write(encode("hansa.link.refused/1", { run, seq, reason: reason.slice(0, 1000) }));
   }

@@ -31,7 +31,7 @@ export function digestOf(text: string): string {
 
 /** Return the settings of a plan of FedAvg with softmax and a plain mean. */
 export function planOf(text: string): Plan {
-  const plan = only(read(text), "plan", ["name", "seed", "protocol", "learner", "aggregation", "preparation", "deployment"], {});
+  const plan = only(read(text), "plan", ["name", "seed", "protocol", "learner", "aggregation", "preparation"], {});
   // The table has no missing values and no test rows, so only the scaling would change it.
   only(plan.preparation ?? {}, "preparation", ["missing", "split_key"], { standardize: "none" });
 
@@ -77,6 +77,7 @@ function read(text: string): Table {
   const tables = parse(text, { integersAsBigInt: true }) as Table;
   delete tables.format;
   delete tables.non_default;
+  delete tables.deployment;
   return tables;
 }
 

@@ -29,6 +29,7 @@ def propose(folder, policy, *, submitter="ada", data="hearts", code=()):
     roles = {"server": ("server",), "client": ("north",)}
     hosts = {"server": "hub", "north": "north"}
     offer = SimpleNamespace(
+        bundle=b"",
         run="r",
         attempt=1,
         digest=plan.summary.digest,

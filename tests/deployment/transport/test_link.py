@@ -168,7 +168,7 @@ def test_exactly_once_in_order_across_disconnects(
                 sizes += len(content) if large else 0
                 machine.put(run, content, large)
             pipe = Pipe(rng, rng.randrange(30))
-            await connect(left, right, pipe, rng.choice((1, 2)))
+            await connect(left, right, pipe)
             cuts += 1
             sent, arrived = sent + pipe.sent, arrived + sum(pipe.arrived)
         pipe = Pipe(rng, None)
@@ -434,7 +434,8 @@ async def feed(end: Endpoint, *messages: Message | bytes) -> tuple[str, list[Mes
 
     async def write(packet: bytes) -> None:
         if not packets.is_piece(packet):
-            answers.append(decode(packet, packets.LINK, packets.MAX_PACKET))
+            answer = decode(packet, packets.LINK, packets.MAX_PACKET)
+            answers.extend([*answer.received, *answer.parcels] if isinstance(answer, Batch) else [answer])
 
     return await end.link.serve(read, write, []), answers
 
