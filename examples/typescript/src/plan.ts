@@ -32,8 +32,8 @@ export function digestOf(text: string): string {
 /** Return the settings of a plan of FedAvg with softmax and a plain mean. */
 export function planOf(text: string): Plan {
   const plan = only(read(text), "plan", ["name", "seed", "protocol", "learner", "aggregation", "preparation"], {});
-  // The table has no missing values and no test rows, so only the scaling would change it.
-  only(plan.preparation ?? {}, "preparation", ["missing", "split_key"], { standardize: "none" });
+  // To scale features or fill missing values, the server would ask for the moments of the columns.
+  only(plan.preparation ?? {}, "preparation", ["split_key"], { standardize: "none", missing: "error" });
 
   const protocol = only(plan.protocol, "protocol", ["cohort", "quorum", "evaluation", ...SERVER], {
     name: "fedavg",
