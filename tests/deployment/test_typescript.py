@@ -44,7 +44,8 @@ l2 = 1e-5
 optimizer = { name = "sgd", learning_rate = 0.05 }
 [preparation]
 standardize = "none"
-missing = "error""""
+missing = "error"
+"""
 
 
 async def run(*command: str | Path, stdin_text: str = "") -> str:
