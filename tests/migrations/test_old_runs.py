@@ -24,6 +24,8 @@ from tests.migrations import old_runs
 from tests.migrations.old_runs import CASES, simulate
 
 RELEASES = Path(__file__).parent.parent / "releases"
+WITHOUT_LEARNING = "learner.optimizer.learning_rate=1e-9"
+"""A run with this setting ends with its initial model, whichever rows today's defaults hold out for testing."""
 SLOW = ("sklearn", "torch", "secure")
 
 
@@ -53,6 +55,10 @@ def first_release(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+def predict_probabilities(folder):
+    return hs.read_run(folder).predict_proba("tables/new.csv")["yes"]
+
+
 def hansa(command):
     with pytest.raises(SystemExit) as end:
         main(command.split())
@@ -78,12 +84,11 @@ def test_refusal_gives_a_command_that_works(first_release, capsys):
     assert hansa("simulate fedavg.toml --resume runs/fedavg-interrupted") == 2
     message = " ".join(capsys.readouterr().err.split())
     with pytest.warns(UserWarning, match="last saved after round 2"):
-        assert len(hs.read_run("runs/fedavg-interrupted").predict("tables/new.csv")) == 10
+        expected = predict_probabilities("runs/fedavg-interrupted")
 
     command = re.search(r"that model with: hansa (.*) \(in Python", message)[1]
-    assert hansa(" ".join([*shlex.split(command), "--out", "runs/warm"])) == 0
-    first_loss = hs.read_run("runs/warm").records[0].metrics["test_loss"]
-    assert first_loss == pytest.approx(hs.read_run("runs/fedavg").records[2].metrics["test_loss"])
+    assert hansa(" ".join([*shlex.split(command), "--set", WITHOUT_LEARNING, "--out", "runs/warm"])) == 0
+    assert predict_probabilities("runs/warm") == pytest.approx(expected, abs=1e-5)
 
 
 @pytest.mark.slow(except_for=["True-0.1.0-fedbuff"])
@@ -116,9 +121,8 @@ def test_predict_refuses_data_that_changed_since_the_run(first_release):
 
 @pytest.mark.slow
 def test_warm_start_from_a_run_without_states(first_release):
-    Path("next.toml").write_text(Path("fedadam.toml").read_text() + '\n[inputs]\nmodel = "run:fedadam"\n')
-    first = hs.simulate("next.toml").raise_if_failed().history[0]
-    assert first.metrics["test_loss"] == pytest.approx(hs.read_run("runs/fedadam").metrics["test_loss"])
+    assert hansa(f"simulate fedavg.toml --set inputs.model=run:fedavg --set {WITHOUT_LEARNING} --out runs/warm") == 0
+    assert predict_probabilities("runs/warm") == pytest.approx(predict_probabilities("runs/fedavg"), abs=1e-5)
 
 
 def test_saved_model_has_its_buffers_last():
