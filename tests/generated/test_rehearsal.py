@@ -14,7 +14,6 @@ import pytest
 import hansa as hs
 from hansa.artifacts.result_table import read_answer
 from hansa.config.toml import to_toml
-from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.worker.data.binding import Binding
 from tests.deployment.federation import drive
 from tests.deployment.table_sites import fetch_run, start_sites
@@ -114,9 +113,7 @@ def write_case(folder, *parts):
         tables.setdefault("target", "sick")
 
     tables["data"] = {"source": "csv:*.csv", "options": options, **tables.get("data", {})}
-    (folder / "plan.toml").write_text(
-        to_toml({"defaults": LATEST_EDITION, "aggregation": [{"name": "secure_sum"}], **tables})
-    )
+    (folder / "plan.toml").write_text(to_toml({"aggregation": [{"name": "secure_sum"}], **tables}))
     for site in SIZES:
         make_table(site).to_csv(folder / f"{site}.csv", index=False, sep=";" if site == "west" else ",")
 

@@ -14,7 +14,6 @@ import hansa as hs
 from hansa.config import registry
 from hansa.config.source_options import USES, Use
 from hansa.config.toml import to_toml
-from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.wire import api
 from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.data.loading import load_serialized
@@ -120,14 +119,12 @@ def test_cases_cover_the_declared_options():
     ],
 )
 def test_nodes_make_the_examples_of_the_simulation(tmp_path, protocol, option):
-    for edition in ({}, {"defaults": LATEST_EDITION}):
-        has_gaps = bool(edition) or option == "missing"
-        plan = write_plan(tmp_path, protocol, CASES[option], CASES[option], has_gaps, **edition)
-        for role, simulated in simulate_data(plan).items():
-            np.testing.assert_equal(describe(load_at_node(tmp_path, plan, role)), simulated)
-            if option != "ids":
-                bound = load_at_node(tmp_path, plan, role, ids="loan")
-                np.testing.assert_equal(describe(bound), simulated)
+    plan = write_plan(tmp_path, protocol, CASES[option], CASES[option], has_gaps=True)
+    for role, simulated in simulate_data(plan).items():
+        np.testing.assert_equal(describe(load_at_node(tmp_path, plan, role)), simulated)
+        if option != "ids":
+            bound = load_at_node(tmp_path, plan, role, ids="loan")
+            np.testing.assert_equal(describe(bound), simulated)
 
 
 @pytest.mark.parametrize("option", sorted(CASES.keys() - {"ids", "target", "person", "features"}))
@@ -135,7 +132,7 @@ def test_preparation_equals_the_option_in_the_source(tmp_path, option):
     preparation = dict(CASES[option])
     target = preparation.pop("target", "default")
     shared = CASES[option] if option in ("drop", "encode", "categories", "drop_first", "missing", "standardize") else {}
-    common = {"has_gaps": True, "defaults": LATEST_EDITION}
+    common = {"has_gaps": True}
     expected = simulate_data(write_plan(tmp_path, "mpc_regression", CASES[option], shared, **common))
 
     plan = write_plan(tmp_path, "mpc_regression", {"target": target}, preparation=preparation, **common)
@@ -199,7 +196,7 @@ def test_column_that_no_party_has_is_a_mistake(tmp_path):
 
 @pytest.mark.parametrize("protocol", ["mpc_regression", "secureboost"])
 def test_rows_without_a_target_are_left_out(tmp_path, protocol):
-    plan = write_plan(tmp_path, protocol, {"target": "income", "drop": "cost"}, has_gaps=True, defaults=LATEST_EDITION)
+    plan = write_plan(tmp_path, protocol, {"target": "income", "drop": "cost"}, has_gaps=True)
     with pytest.warns(UserWarning, match="without a value of the target"):
         shard = load_at_node(tmp_path, plan, "guest")
     assert shard.train.ids.tolist() == make_table("guest", True).dropna().loan.tolist()
@@ -212,7 +209,7 @@ def test_automatic_gaps_give_the_predictions_of_the_explicit_setting(tmp_path, m
     def predict(options):
         def run(protocol, options, **inputs):
             names = {name: f"run:{name}" for name in inputs}
-            plan = write_plan(tmp_path, protocol, options, options, True, defaults=LATEST_EDITION, inputs=names)
+            plan = write_plan(tmp_path, protocol, options, options, True, inputs=names)
             return hs.simulate(plan, inputs=inputs, progress=False).raise_if_failed()
 
         selection = run({"name": "feature_selection", "security_level": "toy", "woe_encode": woe_encode}, options)
@@ -247,7 +244,7 @@ def submit(folder, plan, policy, guest=None, host=None):
 def test_nodes_that_bind_only_files_reach_the_metrics_of_the_simulation(tmp_path):
     guest = {"weight": "cost", "drop": "grade"}
     protocol = {"name": "secureboost", "security_level": "toy", "trees": {"rounds": 2, "max_depth": 2}}
-    plan = write_plan(tmp_path, protocol, guest, CASES["person"], True, defaults=LATEST_EDITION)
+    plan = write_plan(tmp_path, protocol, guest, CASES["person"], True)
     view, metrics, shown = submit(tmp_path, plan, replace(ANYTHING, expressions="any"))
 
     assert view.status == "completed", view.cause

@@ -39,7 +39,7 @@ def write_plan(folder, values, job):
         }
         pd.DataFrame(table).to_csv(folder / f"{site}.csv", index=False)
 
-    head = 'defaults = "0.5"\ntarget = "died"\naggregation = [{ name = "secure_sum" }]\ndata.source = "csv:*.csv"'
+    head = 'target = "died"\naggregation = [{ name = "secure_sum" }]\ndata.source = "csv:*.csv"'
     (folder / "plan.toml").write_text(f"{head}\n{job}")
     return hs.Plan.load(folder / "plan.toml").for_parties(len(SITES))
 

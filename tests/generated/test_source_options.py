@@ -15,7 +15,6 @@ import hansa as hs
 from hansa.artifacts import model_file
 from hansa.config import registry
 from hansa.config.source_strings import TABLE_SCHEMES
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import LocalData
 from hansa.deployment.guard.offer_checks import list_offer_obstacles
 from hansa.deployment.machine.settings import NodeSettings
@@ -36,7 +35,6 @@ from tests.generated.stable import name_if_stable
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
-EDITIONS = ["", LATEST_EDITION]
 CASES = [
     (scheme, option)
     for scheme in registry.BUILT_IN["sources"]
@@ -61,14 +59,14 @@ def get_source(folder):
     return functools.cache(lambda scheme: write_source(scheme, folder))
 
 
-def make_plan(source, options, edition="", protocol="fedavg", **data):
+def make_plan(source, options, protocol="fedavg", **data):
     if source.startswith(("site:", "loader:", "folder:", "text:")):
         data.setdefault("sites", {"north": {}})
     if "sites" not in data:
         data |= {"partition": hs.data.IID(), "parties": 1}
 
     learner = build_cheapest_learner(protocol)
-    return hs.Plan(build_protocol(protocol), learner, data=DataSpec(source, options=options, **data), defaults=edition)
+    return hs.Plan(build_protocol(protocol), learner, data=DataSpec(source, options=options, **data))
 
 
 def examine(plan, binding, policy=ANYTHING):
@@ -120,13 +118,12 @@ def assert_same_examples(plan, binding, **worker):
 
 
 @pytest.mark.essential(cover=["scheme"])
-@pytest.mark.grid(cover=["scheme, option", "option, edition"])
-@pytest.mark.parametrize("edition", EDITIONS)
+@pytest.mark.grid(cover=["scheme, option"])
 @pytest.mark.parametrize(("scheme", "option"), CASES)
-def test_option(folder, get_source, scheme, option, edition):
+def test_option(folder, get_source, scheme, option):
     source, owners = get_source(scheme)
     options = owners | choose_options(scheme, option, folder)
-    plan = pin_checkpoints(make_plan(source, options, edition))
+    plan = pin_checkpoints(make_plan(source, options))
     binding = Binding(source, options={} if scheme in TABLE_SCHEMES else owners)
 
     refusal = examine(plan, binding)
@@ -140,13 +137,12 @@ def test_option(folder, get_source, scheme, option, edition):
 
 
 @pytest.mark.essential(cover=[lambda protocol: name_if_stable("protocols", protocol)])
-@pytest.mark.grid(cover=["protocol", "scheme, edition"])
-@pytest.mark.parametrize("edition", EDITIONS)
+@pytest.mark.grid(cover=["protocol", "scheme"])
 @pytest.mark.parametrize(("scheme", "option"), [("csv", "ids"), ("npz", "scale"), ("folder", "size")])
 @pytest.mark.parametrize("protocol", [name for name in list_horizontal_protocols() if name != "fleet"])
-def test_protocol(folder, get_source, protocol, scheme, option, edition):
+def test_protocol(folder, get_source, protocol, scheme, option):
     source, owners = get_source(scheme)
-    plan = make_plan(source, owners | choose_options(scheme, option, folder), edition, protocol)
+    plan = make_plan(source, owners | choose_options(scheme, option, folder), protocol)
 
     assert not examine(plan, Binding(source))
     assert_same_examples(plan, Binding(source))
@@ -170,7 +166,7 @@ def test_the_plan_replaces_the_owners_encoding(get_source, scheme, stated, bound
 @pytest.mark.parametrize("scheme", ["npz", "folder"])
 def test_the_plans_split_applies_to_any_data(get_source, scheme):
     source, _ = get_source(scheme)
-    assert_same_examples(make_plan(source, {}, LATEST_EDITION, test=0.4, seed=3), Binding(source))
+    assert_same_examples(make_plan(source, {}, test=0.4, seed=3), Binding(source))
 
 
 @pytest.mark.parametrize(
@@ -213,7 +209,7 @@ def test_a_plan_reads_a_bare_table_as_text(folder, get_source, name, content, bo
     (folder / name).write_text(content)
     parsing = {"format": "csv", "delimiter": ";"} if bound else {}
     options = {**owners, **parsing, **fields, "tokenizer": str(folder / "sorted")}
-    plan = pin_checkpoints(make_plan(f"text:{folder / name}", options, LATEST_EDITION))
+    plan = pin_checkpoints(make_plan(f"text:{folder / name}", options))
     binding = Binding(f"{folder / name}{bound}")
 
     assert not examine(plan, binding)
@@ -291,7 +287,7 @@ def test_nodes_train_on_the_plans_images_and_the_model_says_how(tmp_path, get_so
     model = f"{HERE}:make_image_model"
     sites = {"north": {}, "south": {}}
     data = DataSpec(f"{source}?size=6&channels=1&mean=0.5", sites=sites, test=0.0)
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=model), data=data, defaults=LATEST_EDITION)
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=model), data=data)
 
     async def scenario():
         policy = replace(ANYTHING, allowed_imports=(model,), min_rows=5)

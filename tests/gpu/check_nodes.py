@@ -20,7 +20,6 @@ SITES = {"north": slice(0, 12), "south": slice(12, 19), "west": slice(19, 24)}
 ROUNDS = 2
 PLAN = {
     "name": "gpu",
-    "defaults": "0.8",
     "code": ".",
     "protocol": {"name": "fedavg", "rounds": ROUNDS},
     "aggregation": [{"name": "clip", "clip_norm": 10.0}, {"name": "secure_sum"}],

@@ -133,7 +133,7 @@ def test_feature_that_the_model_scales_triggers_no_warning(tmp_path) -> None:
     for site in "abc":
         (tmp_path / f"{site}.csv").write_text("chol,ill\n" + "".join(f"{200 + row},{row % 2}\n" for row in range(50)))
     data = hs.plan.DataSpec(f"csv:{tmp_path}/*.csv")
-    plan = hs.Plan(hs.FedAvg(rounds=1), hs.learners.Softmax(), data=data, target="ill", defaults="0.5")
+    plan = hs.Plan(hs.FedAvg(rounds=1), hs.learners.Softmax(), data=data, target="ill")
 
     assert "large values" not in hs.simulate(plan).raise_if_failed().history[0].note
 

@@ -55,7 +55,7 @@ def make_table(seed, rows):
 
 
 def make_plan(*parts, method=LINEAR, variables=VARIABLES):
-    top = ['defaults = "0.7"', f"targets = {TARGETS}", 'data.source = "sites/*.csv"']
+    top = [f"targets = {TARGETS}", 'data.source = "sites/*.csv"']
     return hs.plan.parse("\n".join([*top, *parts, method, variables]), {})[0]
 
 
@@ -118,7 +118,7 @@ def test_images_alone_predict_the_findings(tmp_path, monkeypatch, private):
         table.assign(dark=table.label == "dark", old=table.age > 50).to_csv(f"sites/{site}.csv", index=False)
 
     head = format_head([200] * 3, classes=2, embeddings=1, columns=0, private=private, targets=2)
-    top = 'defaults = "0.7"\ntargets = ["dark", "old"]\nfeatures = ["path"]\ndata.source = "sites/*.csv"'
+    top = 'targets = ["dark", "old"]\nfeatures = ["path"]\ndata.source = "sites/*.csv"'
     text = f'{top}\nembeddings.path = "hf:eye"\n{head}{PRIVACY if private else ""}'
     run = hs.simulate(hs.plan.parse(text, {})[0]).raise_if_failed()
 

@@ -93,7 +93,7 @@ def test_trees_reject_a_comparison_that_they_cannot_make(compare, noise, message
 @pytest.mark.parametrize("classes", [0, 2, 3])
 def test_baselines_give_the_federated_model_the_figure_of_its_headline(tmp_path, classes):
     data = hs.data.arrays(*make_rows(classes, rows=600)).partition(hs.data.IID(), parties=3)
-    plan = hs.Plan(hs.FederatedGBDT(rounds=2, reveal_histograms=True), TREES, defaults="0.6")
+    plan = hs.Plan(hs.FederatedGBDT(rounds=2, reveal_histograms=True), TREES)
     run = hs.simulate(plan, data, baselines=True, folder=tmp_path / "run")
 
     saved = hs.read_run(tmp_path / "run")

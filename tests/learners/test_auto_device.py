@@ -68,9 +68,8 @@ def test_every_learner_defaults_to_the_accelerator():
     assert {learner.device for learner in learners} == {"auto"}
 
 
-@pytest.mark.parametrize("edition", ["", 'defaults = "0.5"', 'defaults = "0.8"'])
-def test_plan_without_a_device_gets_the_accelerator_and_does_not_state_it(edition):
-    text = f'{edition}\nprotocol = {{ name = "fedavg", rounds = 1, cohort = 2 }}\nlearner = {{ name = "torch", model = "mlp" }}'
+def test_plan_without_a_device_gets_the_accelerator_and_does_not_state_it():
+    text = 'protocol = { name = "fedavg", rounds = 1, cohort = 2 }\nlearner = { name = "torch", model = "mlp" }'
     plan, _ = parse(text, {})
     assert plan.learner.device == "auto" and "device" not in plain(plan)["learner"]
 

@@ -90,19 +90,19 @@ def test_unsuitable_model_gets_exactly_its_usual_update(is_lazy, options, settin
     np.testing.assert_array_equal(delta, plain)
 
 
-@pytest.mark.parametrize(("edition", "is_used"), [("", False), ("0.7", False), ("0.8", True)])
-def test_only_the_new_edition_uses_the_format(edition, is_used):
+@pytest.mark.parametrize(("settings", "is_used"), [({}, True), ({"channels_last": False}, False)])
+def test_a_plan_uses_the_format_by_default(settings, is_used):
     data = make_data()
     sites = hs.data.from_parties({"north": (data.x, data.y), "south": (data.x, data.y)}, test=0)
-    plan = hs.Plan(hs.FedAvg(rounds=2), Torch(model=Net, batch_size=BATCH), defaults=edition)
+    plan = hs.Plan(hs.FedAvg(rounds=2), Torch(model=Net, batch_size=BATCH, **settings))
 
     SEEN.clear()
     hs.simulate(plan, sites, workers=1, progress=False).raise_if_failed()
     assert any(SEEN) == is_used == ("channels_last =" in plan.to_toml())
 
 
-def test_edition_leaves_out_tables_and_bundles(tmp_path):
+def test_default_leaves_out_tables_and_bundles(tmp_path):
     (tmp_path / "network.py").write_text("from torch import nn\n\ndef build():\n    return nn.Linear(2, 2)\n")
-    table = hs.Plan(hs.FedAvg(), Torch(model=Net), target="ill", defaults="0.8")
-    bundle = hs.Plan(hs.FedAvg(), Torch(model="network:build"), code=tmp_path, defaults="0.8")
+    table = hs.Plan(hs.FedAvg(), Torch(model=Net), target="ill")
+    bundle = hs.Plan(hs.FedAvg(), Torch(model="network:build"), code=tmp_path)
     assert "channels_last =" not in table.to_toml() + bundle.to_toml()

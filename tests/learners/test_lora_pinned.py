@@ -13,7 +13,6 @@ from tests.config.tiny_checkpoint import go_offline
 pytestmark = pytest.mark.slow
 
 TEXT = """
-defaults = "0.6"
 protocol = { name = "fedavg", rounds = 1, cohort = 2 }
 learner = { name = "torch", model = { name = "lora", base = "hf:./tiny", classes = 2 } }
 data = { source = "text:notes.csv?tokenizer=./tiny", parties = 2, partition = { name = "iid" } }

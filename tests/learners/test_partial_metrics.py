@@ -20,7 +20,7 @@ def train(aggregation):
 
     data = hs.data.load(tables, target="ill").partition(hs.data.ByColumn("file"), test=0.5)
     learner = Softmax(metrics=("accuracy", "roc_auc", *METRICS))
-    plan = hs.Plan(hs.FedAvg(rounds=2), learner, aggregation=aggregation, defaults="0.6")
+    plan = hs.Plan(hs.FedAvg(rounds=2), learner, aggregation=aggregation)
     return hs.simulate(plan, data, progress=False).raise_if_failed().history[-1].metrics
 
 

@@ -30,7 +30,6 @@ def make_base():
 
 def load_plan(folder, settings, source, suffix=""):
     (folder / "plan.toml").write_text(f"""
-        defaults = "0.7"
         protocol = {{ name = "fedavg", rounds = 10 }}
         aggregation = [{{ name = "secure_sum" }}]
         {settings}

@@ -353,4 +353,4 @@ def test_reported_epsilon_is_an_upper_bound() -> None:
 def test_query_with_an_example_budget_is_told_its_own_setting():
     analysis = Analysis(query=Statistics(columns=("age",), low=(18.0,), high=(100.0,)))
     with pytest.raises(hs.errors.PlanError, match=r"record_level_dp = { epsilon = 2 }"):
-        hs.Plan(analysis, privacy=PrivacyBudget(epsilon=2), defaults="0.5")
+        hs.Plan(analysis, privacy=PrivacyBudget(epsilon=2))

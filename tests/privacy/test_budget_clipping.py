@@ -125,12 +125,12 @@ def test_estimate_over_several_rounds_resumes_and_is_emulated(aggregation: Any) 
 
 
 @pytest.mark.slow
-def test_edition_takes_the_population_from_the_roster(monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = make_plan(cohort=4, defaults="0.5")
-    stated = make_plan(cohort=4, defaults="0.5", privacy=replace(BUDGET, population=12))
+def test_default_takes_the_population_from_the_roster(monkeypatch: pytest.MonkeyPatch) -> None:
+    plan = make_plan(cohort=4)
+    stated = make_plan(cohort=4, privacy=replace(BUDGET, population=12))
     assert hs.simulate(plan, regression((8,) * 12)).raise_if_failed().plan == stated
     assert plan.for_parties(4) is plan
-    assert make_plan(cohort=hs.PartyShare(1 / 3), defaults="0.5").for_parties(12) == stated
+    assert make_plan(cohort=hs.PartyShare(1 / 3)).for_parties(12) == stated
 
     # A submission counts only the nodes without which the run does not start.
     for n_nodes, placement in [(12, {}), (20, {"min_parties": 12})]:

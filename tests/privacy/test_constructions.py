@@ -95,7 +95,7 @@ def test_a_run_that_agrees_on_session_keys_lists_them(stage, monkeypatch):
     tables = {site: pd.DataFrame({"age": rng.normal(size=60), "sick": [0, 1] * 30}) for site in "abc"}
     data = hs.data.load(tables, target="sick")
 
-    plan = fedavg(stage(), cohort=3, defaults="0.6")
+    plan = fedavg(stage(), cohort=3)
     run = hs.simulate(plan, data, emulate_secure_sums=False).raise_if_failed()
 
     assert contribute.called

@@ -15,7 +15,7 @@ from hansa.privacy.statement import statement
 
 pytestmark = pytest.mark.slow
 
-TABLE = 'defaults = "0.8"\ntarget = "y"\nfeatures = ["x"]\npreparation = { task = "classification" }\n'
+TABLE = 'target = "y"\nfeatures = ["x"]\npreparation = { task = "classification" }\n'
 SCRIPT = f'code = "sha256:{"0" * 64}"\nprotocol = {{ name = "fedavg", rounds = 5, cohort = 3 }}\n'
 
 
@@ -100,7 +100,7 @@ def test_a_query_states_the_bound_and_a_node_still_admits_it(epsilon):
     declared = statement(plan)
     (claim,) = declared.dp
 
-    for mechanism in (RecordLevelDP(epsilon), RecordLevelDP(epsilon).leave_share(0)):
+    for mechanism in (RecordLevelDP(epsilon), RecordLevelDP(epsilon).leave_share(0.2)):
         assert account([dp.GaussianDpEvent(mechanism.deviation(1, 1))], claim.delta) <= claim.example_replace_epsilon
     assert f"epsilon is at most {claim.example_replace_epsilon:.3g}" in declared.own_guarantee
     assert not list(check_noise(Policy(min_rows=10), declared.dp))

@@ -16,20 +16,20 @@ from tests.horizontal.gbdt.tables import write_sites
 CODEBOOK = 'codebook = { kind.categories = ["a", "b", "c"], x.range = [-2, 2] }\n'
 
 
-def read_plan(text, edition="0.6"):
-    """Return a plan as a node reads it: from the submitter's text, which names no edition."""
-    plan, _ = parse(f'defaults = "{edition}"\n{text}', {})
+def read_plan(text):
+    """Return a plan as a node reads it: from the submitter's text."""
+    plan, _ = parse(text, {})
     return parse(plan.to_toml(), {})[0]
 
 
-def read_trees(folder, epsilon=1.0, rounds=10, share=0.2, edition="0.6", protocol=""):
+def read_trees(folder, epsilon=1.0, rounds=10, share=0.2, protocol=""):
     text = f"""{CODEBOOK}
         protocol = {{ name = "boosting", rounds = {rounds}{protocol} }}
         learner.name = "boosted_trees"
         privacy = {{ epsilon = {epsilon}, evaluation_share = {share} }}
         data.source = "csv:{folder}/*.csv?target=sign&drop=price,age,years"
     """
-    return read_plan(text, edition)
+    return read_plan(text)
 
 
 def compute_epsilon(plan, step, times):
@@ -100,15 +100,6 @@ def test_a_query_has_the_noise_of_the_library(epsilon):
     multiplier = protocol._calibrate_noise(1.0) / protocol.terms().rounds ** 0.5
 
     assert 1 < multiplier / dp.get_sigma_gaussian(epsilon, 1e-6) < 1.002
-
-
-def test_earlier_plans_keep_their_noise(tmp_path):
-    old = read_trees(tmp_path, share=0, edition="0.5")
-    noise = old.protocol._make_noise(old.learner)
-
-    assert (noise.answers, noise.rows.deviation(1.0, 1)) == (16, pytest.approx(4.90056, abs=1e-5))
-    assert "tight_noise" not in old.to_toml()
-    assert "tight_noise" not in read_trees(tmp_path, protocol=", tight_noise = false").to_toml()
 
 
 @pytest.mark.slow

@@ -141,7 +141,7 @@ def run_on_nodes(study, folder, policy):
     text = (study / "study.toml").read_text()
     text = text.replace("[protocol]\n", CAUSE + "[protocol]\n")
     text = text.replace("[[aggregation]]", FURTHER_ANALYSES + "[[aggregation]]", 1)
-    plan, _ = hs.plan.parse('defaults = "0.5"\n' + text, {})
+    plan, _ = hs.plan.parse(text, {})
     bindings = {path.stem: Binding(f"csv:{path}") for path in sorted(study.glob("data/*.csv"))}
 
     async def scenario():

@@ -182,7 +182,6 @@ class Analysis(Protocol):
         record_level_dp: the row-level DP noise that each party adds to its local sums; None for exact answers.
         max_abs_sum: a strict bound on the magnitude of any local sum. Secure aggregation encodes this range in 96 bits, so
             its sums are as precise as plaintext ones. At the default, built-in queries use a range of their own.
-        tight_noise: whether ``record_level_dp`` adds the smallest noise that meets its budget. In a plan, it does by default.
         rare_terms: what a model does with a flag, a level or a part of an interaction that fewer than ``min_rows`` people
             have. ``"refuse"`` withholds the fit and names all such terms. With ``"omit"``, each fit keeps all people, omits
             its rare flags, and counts a rare level as the most frequent one. That changes the estimate, so a remark says so.
@@ -197,7 +196,6 @@ class Analysis(Protocol):
     quorum: float = 1.0
     record_level_dp: RecordLevelDP | None = None
     max_abs_sum: float = DEFAULT_MAX_ABS_SUM
-    tight_noise: bool = field(default=False, repr=False)
     rare_terms: Literal["refuse", "omit"] = field(default="refuse", repr=False)
 
     uses = frozenset({"aggregation"})
@@ -554,8 +552,7 @@ class Analysis(Protocol):
         rounds = self.terms().rounds
         assert self.record_level_dp is not None and sensitivity is not None and rounds is not None
 
-        mechanism = self.record_level_dp.leave_share(0.0) if self.tight_noise else self.record_level_dp
-        return mechanism.deviation(sensitivity, rounds)
+        return self.record_level_dp.deviation(sensitivity, rounds)
 
     async def _run_round(
         self, aggregation: Aggregation[Any, Any], me: Party, setup: QuerySetup, checkpoint: Inquiry, quorum: int

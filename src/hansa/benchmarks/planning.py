@@ -54,7 +54,6 @@ _WITHOUT_EFFECT: Final = (
     "learner.device",
     "learner.engine",
     "learner.evaluation_batch_size",
-    "learner.expected_fits",
     "learner.metrics",
 )
 """The settings that change the trained model by rounding at most."""

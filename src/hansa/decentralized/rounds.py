@@ -127,7 +127,7 @@ class Gossip(Protocol):
         rounds: the number of rounds.
         topology: the communication graph.
         steps: local steps per round; ``"epochs"`` or None trains for the learner's own number of epochs. On tables,
-            ``defaults = "0.8"`` sets 10, except in gradient tracking. With one step, momentum and Adam need the learner's
+            a plan sets 10, except in gradient tracking. With one step, momentum and Adam need the learner's
             ``keep_optimizer``, because their state would otherwise be reset before every step.
         deadline: the timeout in seconds for the neighbours' messages in a round.
         evaluate_every: rounds between evaluations of all peers on their local test data; 0 for the last round only.

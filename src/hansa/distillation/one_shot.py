@@ -32,7 +32,7 @@ class OneShot(Distilling):
     sees a client's examples. The five small epochs of ``Distillation`` only refine a trained model, so if both its
     ``epochs`` and its ``optimizer`` have their default values, this student trains with ``epochs = "auto"``.
 
-    The student depends on well-trained teachers, so with ``defaults = "0.8"`` and no ``[privacy]`` table, the clients
+    The student depends on well-trained teachers, so in a plan without a ``[privacy]`` table, the clients
     train a ``softmax`` or an ``mlp`` for 30 epochs.
 
     *Differences from the paper*: the paper's server receives the models and selects some of them for its ensemble. Here it

@@ -21,7 +21,7 @@ from hansa.plan.plan import Plan, parse
 from hansa.plan.preparation import BENDS, NON_NEGATIVE
 
 _DP_SETTINGS: Final = {
-    "protocol": ("record_level_dp", "ranges", "tight_noise", "guided_splits"),
+    "protocol": ("record_level_dp", "ranges"),
     "learner": ("dp_sgd",),
 }
 _STARTER_STOPPING: Final = {"evaluation": {"parties_every": 10}, "stop": {"metric": "party_loss", "patience": 1}}

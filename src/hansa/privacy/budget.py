@@ -90,16 +90,16 @@ class PrivacyBudget(RecordsSettings, Budget):
         epsilon: the maximum epsilon of the whole run.
         delta: the target delta; choose it well below 1 / (number of parties).
         unit: the privacy unit. ``"client"`` protects a party with all its examples; ``"example"`` protects each
-            example, by DP-SGD in the party's local training, or by noise on the sums of boosted trees. With ``defaults = "0.8"``,
+            example, by DP-SGD in the party's local training, or by noise on the sums of boosted trees. In a plan,
             the default is ``"example"``, unless the plan has 100 parties or more, a ``population``, a noise stage or a fleet.
         population: the minimum number of data-owning parties needed to start the run. A population larger than the
             cohort needs less noise. Defaults to the number of parties in ``[data]``, or else the cohort size.
-            ``"all"``, the default with ``defaults = "0.8"``, takes it from the run's roster if ``[data]`` has none.
+            ``"all"``, the default in a plan, takes it from the run's roster if ``[data]`` has none.
         evaluation_share: the share of the budget, at most 0.5, with which the final model is evaluated on the parties'
-            held-out rows; 0 for no evaluation. With ``defaults = "0.8"`` it is 0.2 for trees, linear models and MLPs, and
+            held-out rows; 0 for no evaluation. By default it is 0.2 for trees, linear models and MLPs, and
             under client-level DP only from 500 clients on.
         setup_share: the share of the budget with which the run learns the ranges, levels and classes that its codebook lacks.
-            With ``defaults = "0.8"`` it is 0.15 for trees, linear models and MLPs on tables under example-level DP. Nothing
+            By default it is 0.15 for trees, linear models and MLPs on tables under example-level DP. Nothing
             is spent if the codebook lists the target and all of the plan's ``features``. Both shares add up to at most 0.5.
         noise: who adds the noise of DP-SGD. With ``"own"``, each site adds all of it, and trusts nobody. With ``"shared"``, each
             step is one secure sum over all sites, to which each adds only its share. The model is then nearly as good as a
@@ -119,7 +119,7 @@ class PrivacyBudget(RecordsSettings, Budget):
 
     @property
     def states_unit(self) -> bool:
-        """Whether the unit was given. An edition of defaults must never weaken one that was."""
+        """Whether the unit was given. A default must never weaken one that was."""
         return is_stated(self, "unit")
 
     def __post_init__(self) -> None:

@@ -28,7 +28,7 @@ from hansa.core.terms import share_of
 from hansa.errors import ConfigError
 
 _FIXED_CLIP_NORM: Final = 1.0
-"""The clip norm where none can be estimated, and that of every budget up to 0.4.0."""
+"""The clip norm where none can be estimated."""
 _PEAK_TO_NOISE: Final = 8.0
 """The height of the histogram's peak if all norms are equal, in standard deviations of the noise. It leaves room for
 dropouts and for norms that differ."""
@@ -71,7 +71,7 @@ def add_clipping(parts: Sequence[Any], protocol: Protocol, population: int) -> l
 
 
 def add_fixed_clipping(parts: Sequence[Any]) -> list[Any]:
-    """Return the stages with the clipping that releases up to 0.4.0 added."""
+    """Return the stages behind a clipping stage with a fixed norm."""
     return [registry.find("stages", "clip")(_FIXED_CLIP_NORM), *parts]
 
 

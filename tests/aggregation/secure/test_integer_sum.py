@@ -24,7 +24,7 @@ def make_data(parties=4):
 
 
 def make_plan(aggregation=SECURE, loss="squared_error", **settings):
-    protocol = hs.FederatedGBDT(rounds=1, evaluation=hs.Evaluation(every=0, parties=0), **settings)
+    protocol = hs.FederatedGBDT(rounds=1, evaluation=hs.Evaluation(every=0, parties=0), propose_trees=False, **settings)
     return hs.Plan(
         protocol, hs.learners.BoostedTrees(max_depth=1, max_bins=4, min_samples_leaf=5, loss=loss), aggregation
     )

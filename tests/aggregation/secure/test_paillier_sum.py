@@ -343,20 +343,19 @@ def test_holder_whose_key_share_was_changed_is_replaced():
 @pytest.mark.parametrize(
     ("given", "settings", "scheme"),
     [
-        (None, {}, None),
-        (None, {"defaults": "0.5"}, "paillier"),
-        (None, {"published_constructions_only": True}, "paillier"),
-        ("rlwe", {"defaults": "0.5"}, "rlwe"),
+        ({}, {}, "paillier"),
+        ({}, {"published_constructions_only": True}, "paillier"),
+        ({"scheme": "rlwe"}, {}, "rlwe"),
     ],
 )
-def test_edition_and_published_constructions_select_paillier(given, settings, scheme):
-    aggregation = hs.clip(1.0) | hs.encrypted_sum(scheme=given)
+def test_the_published_scheme_is_the_default(given, settings, scheme):
+    aggregation = hs.clip(1.0) | hs.encrypted_sum(**given)
     selected = hs.Plan(hs.FedAvg(cohort=4), hs.learners.Softmax(), aggregation, **settings)
     assert stages(selected.aggregation)[-1].scheme == scheme
     assert all(used.published or used.supplementary for used in selected.constructions) == (scheme == "paillier")
 
 
-@pytest.mark.parametrize("scheme", [None, "paillier"])
+@pytest.mark.parametrize("scheme", ["rlwe", "paillier"])
 def test_statement_names_the_dealer_and_a_semi_honest_server_only_under_paillier(scheme):
     from hansa.privacy.statement import statement
 

@@ -11,7 +11,6 @@ from sklearn.metrics import mean_squared_error, r2_score
 import hansa as hs
 from hansa.aggregation.statistics import agreed_scaling, moments
 from hansa.core.disclosure import OutputChecker
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
 from hansa.core.protocol import RoundContext
@@ -59,7 +58,6 @@ def make_plan(tmp_path):
 
     def make(more="", learner='"linear"', protocol='"fedavg"', target="price"):
         text = f"""
-            defaults = "0.5"
             target = "{target}"
             protocol = {{ name = {protocol} }}
             learner = {{ name = {learner} }}
@@ -253,15 +251,9 @@ def test_secure_sum_is_bound_to_the_scaling():
 def test_arrays_are_left_alone():
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=3)
     parts = hs.FedAvg(rounds=2), hs.learners.Softmax(optimizer=hs.SGD(0.05))
-    first, second = (hs.simulate(hs.Plan(*parts, defaults=edition), data).params for edition in ("", "0.5"))
-    assert first.equals(second)
-
-
-def test_plan_without_the_edition_gets_a_hint(make_plan):
-    plan = make_plan(learner='"softmax"', protocol='"fedavg", rounds = 1', target="sold")
-    source = dataclasses.replace(plan.data, options={"missing": "drop"})
-    with pytest.warns(UserWarning, match=f'defaults = "{LATEST_EDITION}"'):
-        hs.simulate(dataclasses.replace(plan, preparation={}, data=source))
+    default = hs.simulate(hs.Plan(*parts), data).params
+    unscaled = hs.simulate(hs.Plan(*parts, preparation={"standardize": "none"}), data).params
+    assert default.equals(unscaled)
 
 
 @pytest.mark.slow
@@ -284,6 +276,6 @@ def test_private_regression_needs_a_public_target_scale(make_plan):
 @pytest.mark.parametrize(
     ("settings", "unit"), [({}, "example"), ({"unit": "client"}, "client"), ({"population": 1000}, "client")]
 )
-def test_edition_never_weakens_a_stated_unit(settings, unit):
-    plan = hs.Plan(hs.FedAvg(), hs.learners.Softmax(), privacy=PrivacyBudget(3, **settings), defaults="0.5")
+def test_default_never_weakens_a_stated_unit(settings, unit):
+    plan = hs.Plan(hs.FedAvg(), hs.learners.Softmax(), privacy=PrivacyBudget(3, **settings))
     assert plan.dp_unit == unit

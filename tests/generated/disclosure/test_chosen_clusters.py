@@ -6,7 +6,6 @@ from scipy import stats
 
 import hansa as hs
 from hansa.analytics import Analysis, Cox, Regression
-from hansa.core.editions import LATEST_EDITION
 from tests.analytics.cohorts import SECURE, split_by_site
 from tests.analytics.visits import make_visits
 
@@ -16,9 +15,8 @@ PATIENTS = make_visits(people=600).drop_duplicates("mrn").drop(columns="mrn").so
 PATIENTS = PATIENTS.assign(number=np.arange(600), ward=np.arange(600) // 20, linear=PATIENTS.linear + 0.5)
 
 
-def fit(query, clusters, *, is_checked):
-    edition = {"defaults": LATEST_EDITION} if is_checked else {}
-    plan = hs.Plan(Analysis(query=query, min_rows=5), aggregation=SECURE, variables={"unit": clusters}, **edition)
+def fit(query, clusters):
+    plan = hs.Plan(Analysis(query=query, min_rows=5), aggregation=SECURE, variables={"unit": clusters})
     return hs.simulate(plan, hs.data.load(split_by_site(PATIENTS)), progress=False).raise_if_failed().results["server"]
 
 
@@ -34,44 +32,42 @@ def read_variances(answer):
     return np.append(np.square(errors), answer.tables["covariance"].values)
 
 
-@pytest.mark.parametrize("is_checked", [False, True])
-def test_merging_two_clusters_does_not_give_the_product_of_their_residuals(is_checked):
+def test_merging_two_clusters_does_not_give_the_product_of_their_residuals():
     query = Regression(formula="linear ~ 1", cluster="unit", contrasts=("2 * Intercept",))
-    apart = fit(query, "number + 0", is_checked=is_checked)
-    merged = fit(query, "CASE WHEN number = 1 THEN 0 ELSE number END", is_checked=is_checked)
+    apart = fit(query, "number + 0")
+    merged = fit(query, "CASE WHEN number = 1 THEN 0 ELSE number END")
 
     residuals = PATIENTS.linear - PATIENTS.linear.mean()
     guesses = (read_variances(merged) - read_variances(apart)) * len(PATIENTS) ** 2 / 2
     relative_errors = np.abs(guesses / residuals.iloc[:2].prod() - 1)
-    assert relative_errors.min() > 0.5 if is_checked else relative_errors.max() < 1e-4
+    assert relative_errors.min() > 0.5
 
 
-@pytest.mark.parametrize("is_checked", [False, True])
 @pytest.mark.parametrize("other_cluster", [1, 99])
-def test_a_level_without_one_patient_does_not_give_her_residual(is_checked, other_cluster):
+def test_a_level_without_one_patient_does_not_give_her_residual(other_cluster):
     query = Regression(formula="linear ~ C(ward)", cluster="unit")
-    answer = fit(query, f"CASE WHEN number = 0 THEN {other_cluster} ELSE ward END", is_checked=is_checked)
+    answer = fit(query, f"CASE WHEN number = 0 THEN {other_cluster} ELSE ward END")
 
     ward = PATIENTS.linear[PATIENTS.ward == 0]
     guess = answer["standard_error"]["(intercept)"] * len(ward) / np.sqrt(2)
-    assert guess == pytest.approx(0 if is_checked else abs(ward.iloc[0] - ward.mean()))
+    assert guess == pytest.approx(0)
 
 
 def test_the_exact_coefficients_tell_nothing_of_the_clusters():
-    clustered = fit(Regression(formula="linear ~ dose", cluster="unit"), "ward + 0", is_checked=True)
+    clustered = fit(Regression(formula="linear ~ dose", cluster="unit"), "ward + 0")
     assert clustered.columns["coefficient"] == pytest.approx(np.polyfit(PATIENTS.dose, PATIENTS.linear, 1)[::-1])
     assert all(clustered.get_texts("standard_error") + clustered.get_texts("ci_lower"))
 
 
 def test_wald_tests_are_rounded_too():
     query = Regression(formula="linear ~ dose", cluster="unit", likelihood_ratio_tests=("dose",))
-    tests = fit(query, "number + 0", is_checked=True).tables["likelihood ratio tests"]
+    tests = fit(query, "number + 0").tables["likelihood ratio tests"]
     assert tests.get_texts("p_value") == ["~0.000"]
     assert tests["chi_squared"]["dose"].is_integer()
 
 
 def test_a_cox_model_has_both_protections():
     query = Cox(formula="dose", time="survey", event="logistic", strata=("site", "ward"), cluster="unit")
-    answer = fit(query, "CASE WHEN number = 0 THEN 99 ELSE ward END", is_checked=True)
+    answer = fit(query, "CASE WHEN number = 0 THEN 99 ELSE ward END")
     assert answer.notes["clusters"] == PATIENTS.groupby(["site", "ward"]).ngroups
     assert answer.get_texts("standard_error")[0].startswith("~")

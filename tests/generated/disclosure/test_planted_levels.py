@@ -26,10 +26,9 @@ from tests.generated.disclosure.real_nodes import start_hospitals
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 PLAN = """
-defaults = "{edition}"
-protocol = {{ name = "boosting", rounds = 8 }}
-learner = {{ name = "boosted_trees" }}
-aggregation = [{{ name = "secure_sum" }}]
+protocol = { name = "boosting", rounds = 8 }
+learner = { name = "boosted_trees" }
+aggregation = [{ name = "secure_sum" }]
 """
 WARDS = ["medicine", "surgery", "cardiology"]
 
@@ -95,19 +94,18 @@ def find_smallest_exposed_group(answers):
     return min(sizes)
 
 
-def simulate(tables, edition="0.8"):
-    plan, _ = hs.plan.parse(PLAN.format(edition=edition), {})
+def simulate(tables):
+    plan, _ = hs.plan.parse(PLAN, {})
     hs.simulate(plan, hs.data.load(tables, target="died", missing="keep"), progress=False, workers=1).raise_if_failed()
 
 
-@pytest.mark.parametrize("edition", ["0.7", "0.8"])
 @pytest.mark.parametrize("outcome", ["binary", "classes", "amount"])
 @pytest.mark.parametrize(
     ("rare_ward", "settings"),
     [("psychiatry", {}), (None, {}), ("psychiatry", {"blanks": 60}), (None, {"shares": (0.8, 0.1, 0.1)})],
 )
-def test_a_columns_totals_single_out_nobody(answers, edition, outcome, rare_ward, settings):
-    simulate(make_tables(rare_ward, outcome, **settings), edition)
+def test_a_columns_totals_single_out_nobody(answers, outcome, rare_ward, settings):
+    simulate(make_tables(rare_ward, outcome, **settings))
     assert find_smallest_exposed_group(answers) >= 10
 
 
@@ -128,7 +126,7 @@ def test_the_hub_of_real_nodes_knows_which_indicators_share_a_column(answers, tm
             await fed.stop_hub()
             fed.workers["hub"] = InlineWorkers(load_serialized)
             await fed.start_hub(HubSettings())  # it has no test set, as a new hub
-            await fed.run(PLAN.format(edition="0.7"))
+            await fed.run(PLAN)
 
     drive(run())
     assert find_smallest_exposed_group(answers) >= 10

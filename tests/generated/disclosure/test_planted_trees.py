@@ -24,7 +24,6 @@ from tests.deployment.federation import ANYTHING, drive, federation
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 PLAN = """
-defaults = "0.7"
 [protocol]
 name = "boosting"
 {settings}
@@ -34,7 +33,6 @@ name = "boosted_trees"
 name = "secure_sum"
 """
 EVALUATION = """
-defaults = "0.7"
 protocol = { name = "evaluate", rows = "all" }
 learner = { name = "mlp" }
 aggregation = [{ name = "secure_sum" }]

@@ -11,7 +11,6 @@ import msgspec
 import pytest
 
 from hansa.aggregation import Contribution
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.message import decode
 from hansa.deployment.guard.egress import NodeEgress
 from hansa.deployment.worker.data import binding, loading
@@ -35,7 +34,7 @@ COMPLETING = {
     "integer target": LINEAR + NUMBERS + 'target = "grade"\n',
     "derived target": LINEAR + 'variables.y = "bmi * hiv"\ntarget = "y"\nfeatures = ["age"]\n',
     "either task": LINEAR.replace('"linear"', '"mlp", loss = "auto"') + 'target = "bmi"\nfeatures = ["age"]\n',
-    "edition": f'defaults = "{LATEST_EDITION}"\naggregation = [{{ name = "mean" }}]\n' + SOFTMAX + NUMBERS + RANGES,
+    "plain mean": 'aggregation = [{ name = "mean" }]\n' + SOFTMAX + NUMBERS + RANGES,
     "bound classes": SOFTMAX + CITIES,
     "condition": SOFTMAX + 'variables.y = "bmi > 25"\ntarget = "y"\nfeatures = ["age"]\n',
     "complete rows": SOFTMAX + NUMBERS + 'preparation.missing = "drop"\n',

@@ -145,7 +145,7 @@ def test_query_of_a_column_with_a_few_gaps_is_no_difference(tmp_path):
     assert run_in_turn(tmp_path, (QUERY, table), (LINEAR, table), policy=manual, write=write) == ["", ""]
 
 
-def test_unattended_node_of_an_earlier_edition_goes_on(tmp_path):
+def test_unattended_node_without_hold_retraining_goes_on(tmp_path):
     steps = (LINEAR, WITH_HER), (LINEAR, WITHOUT_HER), (QUERY, WITHOUT_HER)
     assert run_in_turn(tmp_path, *steps, policy=replace(HOLDS, hold_retraining=False)) == [None] * 3
 

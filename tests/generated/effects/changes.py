@@ -216,7 +216,6 @@ HORIZONTAL = {
     "protocols:one_shot:distillation.optimizer.schedule": Change(Exponential(0.5, over="epochs")),
     "protocols:boosting:record_level_dp": Change(RecordLevelDP(1.0), given=NOISY_HISTOGRAMS),
     "protocols:boosting:additive_bends": Change(given={".propose_trees": True}),
-    "protocols:boosting:tight_noise": Change(True, given=NOISY_HISTOGRAMS),
     "protocols:boosting:ranges": Change(((-2.0, 2.0),), given=NOISY_HISTOGRAMS),
     f"protocols:{PERSONAL_LAYERS}:stop.metric": Change("train_loss", "course", _watch_parties(target=100.0)),
     f"protocols:{PERSONAL_LAYERS}:stop.target": Change(100.0, "course", _watch_parties()),
@@ -443,7 +442,6 @@ VERTICAL = {
     "protocols:mpc_regression:encryption": Change("toy", "messages"),
     "protocols:analysis:query": Change(derive=set_fields(columns=("a",))),
     "protocols:analysis:record_level_dp": Change(RecordLevelDP(5.0)),
-    "protocols:analysis:tight_noise": Change(True, given=NOISY_QUERY),
     "protocols:analysis:rare_terms": Change("omit", "course", _add_rare_flag),
 }
 
@@ -489,11 +487,3 @@ CHANGES = (
     | DRIVERS
 )
 """By pattern ``group:component:setting``. The last pattern that matches a case applies."""
-
-STATED_UNDER_EDITION = {
-    "stages:encrypted_sum:scheme": {
-        "stage.scheme": "rlwe"
-    },  # None would leave it to the edition, which chooses Paillier
-    "protocols:boosting:evaluation.pool_scores": {"learner.metrics": ("accuracy",)},  # the edition's list has an AUC
-}
-"""Further settings that a scenario states under an edition, because the edition's own value would hide the change."""

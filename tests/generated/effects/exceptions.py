@@ -9,8 +9,6 @@ EXCEPTIONS = {
     "learners|torch:*:channels_last": "it changes only speed and rounding; tests/learners/test_channels_last.py has its effect",
     "mlp:*:non_negative": "these scenarios predict classes; see tests/starter/test_outputs.py",
     "learners:boosted_trees|mlp:non_negative": "these scenarios predict classes; see tests/starter/test_outputs.py",
-    "learners:boosted_trees:names_hazard": "it names a column of hansa predict; see tests/starter/test_outputs.py",
-    "learners|torch:*:expected_fits": "it is accepted only so that stored plans still load",
     "learners|torch:*:evaluation_batch_size": "it bounds the memory of evaluation, whose result is a mean over all examples",
     "torch:d_psgd|gradient_tracking|exact_diffusion|d2|push_sum|gosgd|choco:drop_last": (
         "their one step per round takes the first batch of an epoch, which is complete"
@@ -22,7 +20,6 @@ EXCEPTIONS = {
     "torch:fedmd|fedgkt:buffers": "they cannot train a model with running statistics",
     "protocols:fleet:release": "a simulation has no apps; tests/fleet/test_model_releases.py has real ones",
     "protocols:fleet:prefix": "it chooses the files that real devices download, and simulated ones call the learner",
-    "protocols:boosting:guided_splits": "it needs a plan with a budget; tests/horizontal/gbdt/test_guided_splits.py has one",
     "learners:script:nvflare": "it acts only on a script that imports nvflare",
     "mlp:cross_site:dtype": "its result is a table of metrics, which agree up to rounding",
     "stages:secure_sum:dropout_rate|complete_graph": (

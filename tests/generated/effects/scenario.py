@@ -30,7 +30,6 @@ class Scenario:
         before, stage, after: the aggregation, with the stage whose settings are under test in the middle.
         options: further arguments of ``hs.simulate``.
         name: the plan's name.
-        defaults: the plan's edition.
     """
 
     protocol: Any
@@ -41,7 +40,6 @@ class Scenario:
     after: tuple = ()
     options: Mapping = field(default_factory=dict)
     name: str = "effects"
-    defaults: str = ""
 
     def change(self, values):
         """Return a copy with new values by path, such as ``{"learner.optimizer.momentum": 0.9}``, set in that order."""
@@ -68,7 +66,7 @@ class Scenario:
             parts["aggregation"] = compose(stages, [type(stage).__name__ for stage in stages])
 
         inputs = dict.fromkeys(self.options.get("inputs", ()), "run:earlier")
-        return hs.Plan(self.protocol, **parts, inputs=inputs, name=self.name, defaults=self.defaults)
+        return hs.Plan(self.protocol, **parts, inputs=inputs, name=self.name)
 
     def run(self):
         # Simulated secrets derive from the plan's digest, so every setting would change masks and DP noise.

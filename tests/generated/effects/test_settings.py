@@ -8,11 +8,9 @@ import re
 import pytest
 
 from hansa.config import registry
-from hansa.core.editions import LATEST_EDITION
 from hansa.errors import ConfigError
-from hansa.plan.defaults.table import EDITIONS
 from tests.generated.effects.cases import PAIRED_LEARNERS, build_scenario, find_entry, list_cases, matches, prepare
-from tests.generated.effects.changes import CHANGES, INVALID, STATED_UNDER_EDITION
+from tests.generated.effects.changes import CHANGES, INVALID
 from tests.generated.effects.exceptions import EXCEPTIONS
 from tests.generated.effects.scenario import ASPECTS
 from tests.generated.protocols.recipes import write_tables
@@ -43,7 +41,7 @@ def list_prerequisites(case):
     return [*case[2].split(".")[:-1], *needed]
 
 
-def find_effect(case, folder, edition=""):
+def find_effect(case, folder):
     """Return what the change of a setting causes: ``"changed"``, ``"rejected"``, ``"warned"``, or empty for nothing."""
     scenario, path, value, aspect = prepare(case, folder)
     if aspect == INVALID:
@@ -51,11 +49,8 @@ def find_effect(case, folder, edition=""):
             scenario.change({path: value})
         return "rejected"
 
-    if edition:  # it might otherwise fill in the very value to which the setting is changed
-        scenario = scenario.change({"defaults": edition, path: scenario.get(path)})
-        scenario = scenario.change(find_entry(STATED_UNDER_EDITION, case) or {})
-        if matches("stages:encrypted_sum:bits", case):  # under Paillier, this small model fills the same ciphertexts
-            aspect = "models"
+    # The plan's defaults might otherwise fill in the very value to which the setting is changed.
+    scenario = scenario.change({path: scenario.get(path)})
 
     before = scenario.run()
     after = scenario.change({path: value}).run()
@@ -115,23 +110,6 @@ def test_setting_has_an_effect(group, component, setting, folder):
         assert effect, "the setting changes nothing, and no message names it"
     else:
         assert not effect, "the setting has an effect; remove its entry from EXCEPTIONS"
-
-
-def list_cases_of_latest_edition():
-    """Return the cases of the components that the newest edition names."""
-    groups = {"protocol": "protocols", "learner": "learners", "aggregation": "stages"}
-    named = {(groups.get(row.part), name) for row in EDITIONS[LATEST_EDITION].rows for name in row.names}
-    return [case for case in CASES if case[:2] in named]
-
-
-@pytest.mark.slow
-@pytest.mark.grid(cover=["group, component", locate_setting])
-@pytest.mark.parametrize(("group", "component", "setting"), list_cases_of_latest_edition())
-def test_setting_has_an_effect_under_the_latest_edition(group, component, setting, folder):
-    case = (group, component, setting)
-    effect = find_effect(case, folder, LATEST_EDITION)
-    if find_entry(EXCEPTIONS, case) is None:
-        assert effect, "the setting changes nothing, and no message names it"
 
 
 COMPONENTS = sorted({case[:2] for case in CASES if case[0] in ("protocols", "learners", "stages")})

@@ -12,7 +12,6 @@ from scipy.stats import norm
 
 import hansa as hs
 from hansa.analytics import Analysis
-from hansa.core.editions import LATEST_EDITION
 from tests.generated.estimates.reference import estimate_in_r, remove_named_people
 
 EQUAL = "equal"
@@ -21,7 +20,6 @@ HIDDEN = "hidden"
 REFUSED = "refused"
 
 _INTERACTION = " interaction_p_value"
-EDITION = LATEST_EDITION
 _NODE = """
 [data.rows]
 source = "csv:rows.csv"
@@ -60,7 +58,7 @@ class Estimate(NamedTuple):
 def run_study(case):
     """Return the study's answer under the profile ``checked``, and that with ``min_rows = 1``."""
     data = hs.data.load({name: rows.drop(columns="centre") for name, rows in case.patients.groupby("centre")})
-    plan = hs.Plan(Analysis(query=case.make_query()), aggregation=hs.secure_sum(), defaults=EDITION)
+    plan = hs.Plan(Analysis(query=case.make_query()), aggregation=hs.secure_sum())
     with tempfile.TemporaryDirectory() as folder:
         node = Path(folder, "node.toml")
         node.write_text(_NODE.format(per_site_output=str(case.design == "meta").lower()))

@@ -159,7 +159,7 @@ def test_three_months(tmp_path, has_ids):
             consortium.store(site, draw(site, 1, 300))
         assert "Event: died" in hansa("init", "--data", "sites/*.csv", "--target", "outcome")
 
-        # These rows are distinct, so the starter has chosen plain content. The edition's key must keep their parts too.
+        # These rows are distinct, so the starter has chosen plain content. The default key must keep their parts too.
         plan_file = Path("plan.toml")
         assert ('split_key = "auto"' in plan_file.read_text()) != has_ids
         plan_file.write_text(plan_file.read_text().replace('split_key = "auto"', ""))

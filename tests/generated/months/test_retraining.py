@@ -34,7 +34,6 @@ def draw(seed, size=600):
 def train(name, method, target, features, *options, preparation="", code=0):
     protocol, learner = METHODS[method]
     Path("plan.toml").write_text(f"""
-        defaults = "0.7"
         target = "{target}"
         features = {features}
         protocol = {{ name = "{protocol}", rounds = 20 }}

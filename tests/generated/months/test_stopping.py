@@ -40,7 +40,6 @@ def train_vertically(folder, known, new, protocol):
     table.to_csv(folder / "telecom.csv", columns=["loan", *HOST], index=False)
 
     (folder / "plan.toml").write_text(f"""
-        defaults = "0.7"
         protocol = {{ name = "{protocol}"{", evaluate_every = 1" if protocol == "split_learning" else ""} }}
         [data.roles]
         guest = "csv:bank.csv?ids=loan&person=customer&target=defaulted&split_by=column:part"
@@ -55,7 +54,6 @@ def train_horizontally(folder, known, new, protocol):
     new.to_csv(folder / "new.csv", index=False)
 
     (folder / "plan.toml").write_text(f"""
-        defaults = "0.7"
         target = "defaulted"
         protocol = {{ name = "{protocol}" }}
         learner = {{ name = "boosted_trees" }}

@@ -16,7 +16,6 @@ from safetensors.numpy import load_file
 import hansa as hs
 from hansa.artifacts.saved_run import read_run
 from hansa.config import registry
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.params import Params
 from hansa.errors import RunError
 from hansa.reporting.quality import read_classes
@@ -341,7 +340,7 @@ def test_evaluate_finds_the_held_out_rows_and_a_new_site(shared, monkeypatch):
     cluster = shared[0]
     monkeypatch.chdir(cluster.folder)
     plan = cluster.folder / "starter.toml"
-    plan.write_text(f'defaults = "{LATEST_EDITION}"\nlearner = "softmax"\nprotocol = {{ name = "fedavg", rounds = 2 }}')
+    plan.write_text('learner = "softmax"\nprotocol = { name = "fedavg", rounds = 2 }')
     training = cluster.hansa("ada", "submit", plan, "--data", "rows3", "--parties", "north,south")[0].strip()
     approve(cluster, training, ["north", "south"])
     cluster.hansa("ada", "watch", training)

@@ -4,7 +4,6 @@ from dataclasses import dataclass, field
 
 from hansa.config import registry
 from hansa.config.toml import to_toml
-from hansa.core.editions import LATEST_EDITION
 from tests.generated.protocols.recipes import get_family
 from tests.generated.usefulness.tasks import GUEST, HOST, SITES
 
@@ -75,7 +74,6 @@ def write_plan(folder, name, model=""):
     """Write a plan for both ``hansa simulate`` and ``hansa submit``; ``model`` names the run of its input."""
     choices = get_choices(name)
     tables = {
-        "defaults": LATEST_EDITION,
         "name": name.replace("_", "-"),
         "protocol": {"name": name, **choices.settings},
     }

@@ -18,7 +18,6 @@ import pytest
 
 import hansa as hs
 from hansa.config.stability import find_evidence
-from hansa.core.editions import LATEST_EDITION
 from hansa.plan import DataSpec
 from tests.generated.protocols.cluster import CommandFailed, until
 from tests.generated.stable import stable_protocol
@@ -168,7 +167,7 @@ def score_adapters_alone(nodes, name):
     accuracies = []
     for site in SITES:
         data = DataSpec(f"csv:sites/{site}.csv", partition=hs.data.IID(), parties=1)
-        plan = hs.Plan(hs.FedAvg(), learner, data=data, target="digit", defaults=LATEST_EDITION)
+        plan = hs.Plan(hs.FedAvg(), learner, data=data, target="digit")
         run = hs.simulate(plan, progress=False).raise_if_failed()
         accuracies.append(np.mean(run.predict(new) == new["digit"]))
     return np.mean(accuracies)

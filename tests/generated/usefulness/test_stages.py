@@ -13,7 +13,6 @@ import pytest
 import hansa as hs
 from hansa.config import registry
 from hansa.config.stability import find_evidence
-from hansa.core.editions import LATEST_EDITION
 from hansa.core.pipeline import stages
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.protocol import Aggregation
@@ -121,7 +120,6 @@ def train(folder, aggregation, sizes, seed, has_codebook):
         data=DataSpec(f"csv:{write_table(folder, sizes, seed)}?party=site"),
         target="kind",
         codebook=codebook if has_codebook else {},
-        defaults=LATEST_EDITION,
     )
     run = hs.simulate(plan, progress=False, emulate_secure_sums=aggregation.is_secure).raise_if_failed()
     return np.mean(run.predict(new) == new["kind"])

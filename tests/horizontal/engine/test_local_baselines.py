@@ -166,7 +166,7 @@ def test_clients_and_simulator_train_the_same_local_models(is_warm):
     # With full batches and a loss that keeps falling, no random draw affects a local model.
     learner = replace(LEARNER, batch_size=1000, optimizer=hs.SGD(0.02))
     evaluation = hs.Evaluation(compare=PersonalizationBaselines(("local",)))
-    plan = hs.Plan(hs.FedAvg(rounds=3, cohort=4, evaluation=evaluation), learner, defaults="0.5")
+    plan = hs.Plan(hs.FedAvg(rounds=3, cohort=4, evaluation=evaluation), learner)
     inputs = {"model": hs.simulate(plan, DATA)} if is_warm else {}
 
     by_clients = hs.simulate(plan, DATA, inputs=inputs, baselines=False).raise_if_failed().gains

@@ -113,7 +113,6 @@ def test_a_regression_is_scored_in_the_units_of_its_target(tmp_path, learner):
     level = 100 + 8 * dose + rng.normal(0, 10, 9000)
     np.savetxt(tmp_path / "rows.csv", np.c_[dose, level], "%.3f", ",", header="dose,level", comments="")
     (tmp_path / "plan.toml").write_text(f"""
-        defaults = "0.6"
         target = "level"
         preparation = {{ task = "regression" }}
         protocol = {{ name = "{"boosting" if learner == "boosted_trees" else "fedavg"}", rounds = 10 }}
@@ -193,22 +192,21 @@ def test_a_person_with_a_training_row_is_not_evaluated():
     np.testing.assert_array_equal(sum_scores([1, 2, 3]), sum_scores([3]))
 
 
-def read_plan(edition, protocol='name = "fedavg"', privacy=""):
+def read_plan(protocol='name = "fedavg"', privacy=""):
     tables = f'[protocol]\n{protocol}\ncohort = 3\n[learner]\nname = "mlp"\n[privacy]\nepsilon = 2\n{privacy}'
-    return parse(f'defaults = "{edition}"\n{tables}', {})[0]
+    return parse(tables, {})[0]
 
 
-def test_only_the_new_edition_evaluates():
-    assert get_protocol_facts(read_plan("0.6").protocol).noised_evaluation.release.share == 0.2
-    assert get_evaluator(read_plan("0.5")) is None
-    assert read_plan("0.6", privacy="evaluation_share = 0").to_toml().startswith(read_plan("0.5").to_toml())
-    assert get_evaluator(read_plan("0.6", 'name = "fedavg"\nevaluation.parties = 0')) is None
+def test_a_private_plan_evaluates_by_default():
+    assert get_protocol_facts(read_plan().protocol).noised_evaluation.release.share == 0.2
+    assert get_evaluator(read_plan(privacy="evaluation_share = 0")) is None
+    assert get_evaluator(read_plan('name = "fedavg"\nevaluation.parties = 0')) is None
 
 
 def test_a_share_that_cannot_be_used_is_rejected_unless_it_is_the_default():
     stopping = 'name = "fedavg"\nstop.patience = 2'
-    assert get_evaluator(read_plan("0.6", stopping)) is None
+    assert get_evaluator(read_plan(stopping)) is None
     with pytest.raises(ConfigError, match="set evaluation_share = 0"):
-        read_plan("0.6", stopping, "evaluation_share = 0.1")
+        read_plan(stopping, "evaluation_share = 0.1")
     with pytest.raises(ConfigError, match="between 0 and"):
-        read_plan("0.6", privacy="evaluation_share = 0.9")
+        read_plan(privacy="evaluation_share = 0.9")

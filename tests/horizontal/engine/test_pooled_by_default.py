@@ -1,4 +1,4 @@
-"""Under edition 0.6, every learner with scores gets scikit-learn's AUC or R² of the pooled test rows."""
+"""By default, every learner with scores gets scikit-learn's AUC or R² of the pooled test rows."""
 
 from dataclasses import replace
 
@@ -16,6 +16,8 @@ from tests.horizontal.engine.pooled_runs import FEDAVG, SECURE, compute_auc, mak
 
 simulate = pooled_runs.simulate
 pytestmark = pytest.mark.slow
+
+UNPOOLED = replace(FEDAVG, evaluation=replace(FEDAVG.evaluation, pool_scores=False))
 
 
 def make_torch(classes, **settings):
@@ -82,7 +84,7 @@ def test_headline_is_that_of_the_pooled_rows(make, classes, simulate):
         rows = hs.data.load(table[["a", "b"]].assign(y=outcome), target="y")
     data = rows.partition(hs.data.IID(), parties=3)
 
-    plan = hs.Plan(FEDAVG, make(classes), SECURE, defaults="0.6")
+    plan = hs.Plan(FEDAVG, make(classes), SECURE)
     run, seen = simulate(plan, data)
     (assessment,) = list_pooled(run)
 
@@ -109,13 +111,13 @@ def test_headline_is_that_of_the_pooled_rows(make, classes, simulate):
 )
 def test_other_protocols_and_learners(protocol, make, simulate):
     data = make_data()
-    run, _ = simulate(hs.Plan(protocol, make(), defaults="0.6"), data, "none")
+    run, _ = simulate(hs.Plan(protocol, make()), data, "none")
     assert run.metrics["party_roc_auc"] == pytest.approx(compute_auc(run, data), abs=0.002)
 
 
 def test_site_with_a_small_class_leaves_the_others_pooled(simulate):
     data = make_data(sizes=(400, 400, 400, 32))
-    run, _ = simulate(hs.Plan(FEDAVG, Softmax(), defaults="0.6"), data, "consenting")
+    run, _ = simulate(hs.Plan(FEDAVG, Softmax()), data, "consenting")
     assert [each.sites for each in list_pooled(run)] == [3]
 
 
@@ -131,17 +133,18 @@ def test_unusual_models_keep_their_metrics(task, simulate):
         learner, rows = make_torch(2, loss=lambda output, target: (output - target).abs().mean()), (x, x)
 
     data = hs.data.from_parties(dict.fromkeys("abc", rows), test=0.25)
-    old, new = (simulate(hs.Plan(FEDAVG, learner, SECURE, defaults=name), data)[0] for name in ("0.5", "0.6"))
-    assert new.metrics == pytest.approx(old.metrics, nan_ok=True)
+    default, _ = simulate(hs.Plan(FEDAVG, learner, SECURE), data)
+    unpooled, _ = simulate(hs.Plan(UNPOOLED, learner, SECURE), data)
+    assert default.metrics == pytest.approx(unpooled.metrics, nan_ok=True)
 
 
-@pytest.mark.parametrize("case", ["0.5", "listed metrics", "noise", "noise at edges"])
+@pytest.mark.parametrize("case", ["turned off", "listed metrics", "noise", "noise at edges"])
 def test_undeclared_totals_are_not_sent(case, simulate):
     pooling = hs.Evaluation(pool_scores=True)
     noise = hs.clip(1.0) | hs.mean(weights="uniform") | hs.gaussian(1.0)
     plan = {
-        "0.5": lambda: hs.Plan(FEDAVG, Softmax(), defaults="0.5"),
-        "listed metrics": lambda: hs.Plan(FEDAVG, Softmax(metrics=["f1"]), defaults="0.6"),
+        "turned off": lambda: hs.Plan(UNPOOLED, Softmax()),
+        "listed metrics": lambda: hs.Plan(FEDAVG, Softmax(metrics=["f1"])),
         "noise": lambda: hs.Plan(replace(FEDAVG, evaluation=pooling), Softmax(), noise),
         "noise at edges": lambda: hs.Plan(
             Hierarchical(rounds=1, edges=2, cohort=3, evaluation=pooling), Softmax(), noise

@@ -104,7 +104,6 @@ def test_a_person_adds_one_clipped_gradient_to_a_step(tmp_path, monkeypatch):
         rows = [f"{site}{person},{8 + person / 2},1\n" for person in range(4) for _ in range(25)]
         (tmp_path / f"{site}.csv").write_text("patient,dose,ill\n" + "".join(rows))
     (tmp_path / "plan.toml").write_text("""
-        defaults = "0.8"
         target = "ill"
         protocol = { name = "fedavg", rounds = 1 }
         learner = { name = "softmax", dp_sgd = { max_grad_norm = 0.01 } }

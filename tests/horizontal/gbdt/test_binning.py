@@ -191,19 +191,19 @@ def test_the_memory_for_sorted_columns_changes_no_model(loss, monkeypatch) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("edition", "setting", "rows", "bins"),
+    ("setting", "rows", "bins"),
     [
-        ("0.6", "", 120, 16),
-        ("0.6", "", 900, 30),
-        ("0.6", "", 6000, 63),
-        ("0.6", "max_bins = 64", 900, 63),
-        ("0.5", "", 900, 63),
+        ("", 120, 16),
+        ("", 900, 30),
+        ("", 6000, 63),
+        ("max_bins = 64", 900, 63),
+        ("adaptive_bins = false", 900, 63),
     ],
 )
-def test_the_number_of_bins_follows_the_pooled_rows(tmp_path, edition, setting, rows, bins):
+def test_the_number_of_bins_follows_the_pooled_rows(tmp_path, setting, rows, bins):
     path = tmp_path / "plan.toml"
     path.write_text(
-        f'defaults = "{edition}"\n[[aggregation]]\nname = "secure_sum"\n[protocol]\nname = "boosting"\nrounds = 1\n'
+        '[[aggregation]]\nname = "secure_sum"\n[protocol]\nname = "boosting"\nrounds = 1\n'
         f'[learner]\nname = "boosted_trees"\n{setting}'
     )
     plan = hs.Plan.load(path)

@@ -22,7 +22,7 @@ def test_an_empty_leaf_gets_only_the_step_of_the_intercept():
 @pytest.mark.slow
 @pytest.mark.grid(keep=["2"])
 @pytest.mark.parametrize("classes", [0, 2, 3])
-def test_the_one_useful_feature_gets_more_splits(tmp_path, classes):
+def test_the_one_useful_feature_gets_more_splits(tmp_path, monkeypatch, classes):
     rng = np.random.default_rng(0)
     for site in ("north", "south", "west"):
         table = pd.DataFrame(rng.uniform(1, 9, (1500, 12))).add_prefix("x")
@@ -30,18 +30,20 @@ def test_the_one_useful_feature_gets_more_splits(tmp_path, classes):
         table["y"] = pd.qcut(outcome, classes, labels=False) if classes else outcome
         table.to_csv(tmp_path / f"{site}.csv", index=False)
 
-    def run_trees(is_guided):
+    def run_trees():
         text = (
             hs.starter_plan(f"{tmp_path}/*.csv", "y", private=True, model="trees")
             .to_toml()
             .replace("rounds = 100", "rounds = 25")
         )
-        plan, _ = parse(text if is_guided else text.replace("guided_splits = true", ""), {})
+        plan, _ = parse(text, {})
         run = hs.simulate(plan).raise_if_failed()
         columns = np.concatenate([tree.column for tree in run.plan.learner.trees(run.params).trees])
         return np.mean(columns[columns >= 0] == 0), run.metrics["test_loss"]
 
-    guided_share, guided_loss = run_trees(True)
-    uniform_share, uniform_loss = run_trees(False)
+    guided_share, guided_loss = run_trees()
+
+    monkeypatch.setattr("hansa.horizontal.gbdt.histogram_round.guide_chances", lambda chances, evidence: chances)
+    uniform_share, uniform_loss = run_trees()
     assert guided_share > 2 * uniform_share
     assert guided_loss < uniform_loss

@@ -33,7 +33,7 @@ def make_plan(learner=None, aggregation=None, **settings):
     """Return the default job. Unless it gets an aggregation, it has plain sums, which give the same model in less time."""
     settings = {"evaluation": CENTRAL_AT_END, "reveal_histograms": aggregation is None, **settings}
     protocol = hs.FederatedGBDT(propose_trees=True, **settings)
-    return hs.Plan(protocol, learner or BoostedTrees(), *([aggregation] if aggregation else []), defaults="0.7")
+    return hs.Plan(protocol, learner or BoostedTrees(), *([aggregation] if aggregation else []))
 
 
 def train(plan, x, y, sites=None, **options):
@@ -313,26 +313,25 @@ def test_model_of_one_site_alone_begins_with_the_additive_model_too():
 
 
 @pytest.mark.parametrize(
-    ("edition", "protocol", "learner", "expected"),
+    ("protocol", "learner", "expected"),
     [
-        ("0.7", "", "", True),
-        ("0.6", "", "", False),
-        ("0.7", "propose_trees = false", "", False),
-        ("0.7", "bagging = true", "", False),
-        ("0.7", "", 'loss = "absolute_error"', False),
-        ("0.7", "", "num_parallel_tree = 5\nsubsample = 0.5", False),
+        ("", "", True),
+        ("propose_trees = false", "", False),
+        ("bagging = true", "", False),
+        ("", 'loss = "absolute_error"', False),
+        ("", "num_parallel_tree = 5\nsubsample = 0.5", False),
     ],
 )
-def test_only_the_new_edition_proposes_trees_by_default(tmp_path, edition, protocol, learner, expected):
+def test_trees_are_proposed_by_default(tmp_path, protocol, learner, expected):
     write_sites(tmp_path)
-    plan = load_plan(tmp_path, "target=price", learner, protocol, rest=f'defaults = "{edition}"\n')
+    plan = load_plan(tmp_path, "target=price", learner, protocol)
     assert plan.protocol.propose_trees is expected
 
 
 @pytest.mark.slow
 def test_survival_times_get_exact_histograms_by_default(tmp_path):
     write_sites(tmp_path)
-    plan = load_plan(tmp_path, "target=age&event=sign", rest='defaults = "0.7"\n')
+    plan = load_plan(tmp_path, "target=age&event=sign")
     assert not hs.simulate(plan, progress=False).raise_if_failed().plan.protocol.propose_trees
 
 

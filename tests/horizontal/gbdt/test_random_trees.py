@@ -21,7 +21,7 @@ from hansa.simulation.plan_data import load_data
 from tests.analytics.gaussian_mechanism import gaussian_delta
 from tests.horizontal.gbdt.tables import load_plan, write_sites
 
-BUDGET = 'defaults = "0.5"\nprivacy = { epsilon = 3 }\ncodebook.kind.categories = ["a", "b", "c"]\n'
+BUDGET = 'privacy = { epsilon = 3 }\ncodebook.kind.categories = ["a", "b", "c"]\n'
 RANGE = "codebook.x.range = [-2, 2]\n"
 CLASSES = "target=sign&drop=price,age,years"
 NUMBERS = "target=price&drop=sign,age,years"

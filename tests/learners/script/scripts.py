@@ -54,14 +54,11 @@ def zeros():
     return {"w": np.zeros(2)}
 
 
-def simulate(
-    folder, body="", *, source="", parties=PARTIES, learner=None, protocol=None, inputs=None, defaults="", **program
-):
+def simulate(folder, body="", *, source="", parties=PARTIES, learner=None, protocol=None, inputs=None, **program):
     (folder / "train.py").write_text(textwrap.dedent(source) or TEMPLATE.format(body=body))
     plan = hs.Plan(
         protocol or hs.FedAvg(rounds=2, cohort=len(parties), quorum=0.5),
         learner or Script(program="p", initial=zeros),
-        defaults=defaults,
     )
     programs = {"p": {"command": ["python", "train.py", "{target}"], "folder": folder, **program}}
     return hs.simulate(plan, hs.data.local(parties), programs=programs, folder=folder / "run", inputs=inputs)

@@ -1,7 +1,6 @@
 """The model of a script with a privacy budget is scored: by a simulation, and by an evaluation that the owners approve."""
 
 import sys
-from dataclasses import replace
 
 import pytest
 
@@ -46,7 +45,6 @@ def run(tmp_path_factory):
         hs.clip(1.0) | hs.mean(),
         privacy=PrivacyBudget(epsilon=3.0, unit="client"),
         code=folder / "code",
-        defaults="0.8",
     )
     return hs.simulate(plan, make_sites(), folder=folder / "run").raise_if_failed()
 
@@ -89,11 +87,6 @@ def test_fresh_initial_weights_are_no_earlier_run(run, tmp_path):
     save_bundle_model(run.plan, hs.Simulation(), path)
     with path.open("rb") as file:
         fresh = load_lineage(model_file.read_lineage(file), "sha256:0")
-
-    # An approval of an earlier release names the file's digest, so an earlier edition must write the same bytes.
-    save_bundle_model(replace(run.plan, marks_initial_model=False), hs.Simulation(), path)
-    with path.open("rb") as file:
-        assert not model_file.read_lineage(file)
 
     alone = statement(run.plan, len(SIZES))
     assert alone.with_lineage(fresh, ()).guarantee == alone.guarantee

@@ -21,7 +21,6 @@ FRAME = pd.DataFrame({"id": IDS, "note": [f'two\nlines, "é" {row}' for row in I
 SKEW = '{ name = "dirichlet", alpha = 0.3 }'
 TARGET = 'options = { target = "label" }'
 PLAN = """
-defaults = "0.8"
 code = "code"
 protocol = {{ name = "fedavg", rounds = 1 }}
 learner = {{ name = "script", program = "train.py" }}

@@ -66,15 +66,14 @@ def test_sampled_clients_are_suspended_and_continue_from_their_state(loop, tmp_p
         "hansa.learners.script.suspension._log.warning", lambda text, *values: notices.append(text % values)
     )
 
-    def run_in(folder, defaults):
+    def run_in(folder):
         folder.mkdir()
         protocol = hs.FedAvg(rounds=5, cohort=2, evaluation=hs.Evaluation(parties_every=3))
-        return simulate(
-            folder, source=START + LOOPS[loop], parties=PARTIES, protocol=protocol, defaults=defaults
-        ).raise_if_failed()
+        return simulate(folder, source=START + LOOPS[loop], parties=PARTIES, protocol=protocol).raise_if_failed()
 
-    limited = run_in(tmp_path / "limited", "0.8")
-    unlimited = run_in(tmp_path / "unlimited", "0.7")
+    limited = run_in(tmp_path / "limited")
+    monkeypatch.setattr("hansa.learners.script.learner.make_room", lambda processes, site: None)
+    unlimited = run_in(tmp_path / "unlimited")
 
     assert max(read_values(tmp_path / "limited", "ALIVE")) == 2
     assert max(read_values(tmp_path / "unlimited", "ALIVE")) == 5
@@ -91,7 +90,5 @@ def test_sampled_clients_are_suspended_and_continue_from_their_state(loop, tmp_p
 )
 def test_clients_of_every_round_keep_their_processes(protocol, tmp_path):
     parties = dict(list(PARTIES.items())[:3])
-    simulate(
-        tmp_path, source=START + LOOPS["rounds"], parties=parties, protocol=protocol, defaults="0.8"
-    ).raise_if_failed()
+    simulate(tmp_path, source=START + LOOPS["rounds"], parties=parties, protocol=protocol).raise_if_failed()
     assert sorted(read_values(tmp_path, "ALIVE")) == [1, 2, 3]

@@ -39,7 +39,6 @@ def make_plan(folder, learner="boosted_trees", target="outcome", *, epsilon=3.0,
     protocol = "boosting" if learner == "boosted_trees" else "fedavg"
     task = "classification" if target == "outcome" else "regression"
     text = f"""
-        defaults = "0.6"
         target = "{target}"
         features = ["born", "crp", "ward"]
         protocol = {{ name = "{protocol}", rounds = {rounds} }}

@@ -1,10 +1,10 @@
 """Record-level differential privacy: each party applies the Gaussian mechanism to its own sums.
 
 T releases with L2 sensitivity D and noise of standard deviation sigma are one Gaussian mechanism with the noise multiplier
-z = sigma / (D sqrt(T)). The tight calibration takes the smallest z that meets the budget, which ``dp_accounting`` finds too.
+z = sigma / (D sqrt(T)). The calibration takes the smallest z that meets the budget, which ``dp_accounting`` finds too.
 
-Plans without ``tight_noise`` keep a looser bound, with about 30% more noise at epsilon 1: the mechanism satisfies rho-zCDP with
-rho = 1 / (2 z^2), which implies (rho + 2 sqrt(rho log(1 / delta)), delta)-DP.
+For a very large epsilon, zero-concentrated DP can give the smaller z: the mechanism satisfies rho-zCDP with rho = 1 / (2 z^2),
+which implies (rho + 2 sqrt(rho log(1 / delta)), delta)-DP.
 
 Source: Bun and Steinke, "Concentrated Differential Privacy: Simplifications, Extensions, and Lower Bounds", TCC 2016.
 """
@@ -38,25 +38,24 @@ class RecordLevelDP:
     trees let the k rows of a ``person`` count 1/k each, so there it also holds for all rows of one person.
 
     >>> round(RecordLevelDP(epsilon=1.0, delta=1e-6).deviation(reach=1.0, rounds=2), 1)
-    7.6
+    6.0
 
     Args:
         epsilon: the privacy budget of a whole run.
         delta: the failure probability; choose it well below 1 / (number of rows).
-        share: the share of the budget to which the noise is tightly calibrated; None for the zCDP bound on all of it. The
-            protocol sets this with :meth:`leave_share`, and it never appears in a plan file.
+        share: the share of the budget to which the noise is calibrated. The protocol sets this with :meth:`leave_share`,
+            and it never appears in a plan file.
     """
 
     epsilon: float
     delta: float = 1e-6
-    share: float | None = field(default=None, kw_only=True, repr=False, metadata={ASIDE: True})
+    share: float = field(default=1.0, kw_only=True, repr=False, metadata={ASIDE: True})
 
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.positive("RecordLevelDP.epsilon", self.epsilon)
         validation.in_unit("RecordLevelDP.delta", self.delta, zero=False, one=False)
-        if self.share is not None:
-            validation.in_unit("RecordLevelDP.share", self.share, zero=False)
+        validation.in_unit("RecordLevelDP.share", self.share, zero=False)
 
     @property
     def suffices(self) -> bool:
@@ -89,25 +88,22 @@ class RecordLevelDP:
             reach: the L2 sensitivity of one round's sums to one row.
             rounds: the maximum number of rounds in which the party responds.
         """
+        from hansa.privacy.budget_shares import calibrate_share
+
         # rho-zCDP has epsilon = rho + 2 sqrt(rho log(1 / delta)).
         log_inv_delta = math.log(1 / self.delta)
         rho = (math.sqrt(log_inv_delta + self.epsilon) - math.sqrt(log_inv_delta)) ** 2
-        if self.share is None:
-            return reach * math.sqrt(rounds / (2 * rho))
-
-        from hansa.privacy.budget_shares import calibrate_share
 
         # Beyond an epsilon of 100 the accountant has only a bound too, which can be the looser one.
         multiplier = min(_MARGIN * calibrate_share(self.epsilon, self.delta, 1.0), 1 / math.sqrt(2 * rho))
         return reach * multiplier * math.sqrt(rounds / self.share)
 
     def leave_share(self, share: float) -> RecordLevelDP:
-        """Return the tightly calibrated mechanism that leaves a share of the whole budget, possibly 0, to further releases.
+        """Return the mechanism that leaves a share of the whole budget, possibly 0, to further releases.
 
         The shares of several calls add up.
         """
-        available = 1.0 if self.share is None else self.share
-        return replace(self, share=available - share)
+        return replace(self, share=self.share - share)
 
     def hidden(self, me: Party, sums: Array, deviation: float, round: int) -> Array:
         """Add Gaussian noise to a party's local sums; return float64 of shape (size,).

@@ -244,7 +244,7 @@ def encrypted_sum(
         max_weight: with ``"examples"``, the cap on a client's example count. Set it to about the size of the largest party,
             because the rounding error grows with it.
         scheme: ``"paillier"`` is published. ``"rlwe"`` is far faster and needs no dealer, but is Hansa's own, so new nodes
-            refuse it. None means RLWE, unless the plan has ``defaults = "0.8"`` or ``published_constructions_only``.
+            refuse it.
 
     Raises:
         ConfigError: the settings are inconsistent.

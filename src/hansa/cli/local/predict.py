@@ -17,7 +17,6 @@ from hansa.cli.output import Json, Quiet, emit, show_step, write
 from hansa.config.extras import NET, require, source_needs
 from hansa.config.source_strings import Source
 from hansa.core.csv_output import format_csv
-from hansa.core.introspection import get_field_values
 from hansa.core.plurals import format_count
 from hansa.data.readers.inference_rows import holds_images
 from hansa.data.signature.signature import Signature
@@ -153,7 +152,7 @@ def predict(
 
         column = "prediction"
         if predicts_hazards(artifact.learner):
-            column = "relative_hazard" if get_field_values(artifact.learner).get("names_hazard") else column
+            column = "relative_hazard"
             if not quiet:
                 hint(f"The column '{column}' holds relative hazards, not times: a higher value means an earlier event")
 

@@ -49,7 +49,7 @@ def have_clients_changed(counted: dict[str, int], clients: Sequence[str]) -> boo
     if _ROSTER in counted:
         return counted[_ROSTER] != _digest(clients)
 
-    # Release 0.3.0 recorded only who has contributed.
+    # A checkpoint without the digest shows only who has contributed.
     return bool(counted) and set(counted) != set(clients)
 
 

@@ -1,4 +1,4 @@
-"""Heuristics that make differentially private trees with random splits more accurate: the setting ``guided_splits``.
+"""Heuristics that make differentially private trees with random splits more accurate.
 
 In :mod:`.random_trees`, the server draws a tree's splits at random, and learns only two noisy sums for each leaf: G, of
 its rows' gradients, and H, of their Hessians. With a rare outcome or few useful features, most such splits fit only noise.

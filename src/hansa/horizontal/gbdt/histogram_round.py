@@ -96,9 +96,7 @@ class HistogramRound:
     ) -> tuple[Params | None, GroveState]:
         """Draw a tree for each output and fit its leaves with one sum; return as :meth:`run` does."""
         outputs = len(model.start)
-        chances = state.memory[CHANCES_KEY].array
-        if noise.is_guided:
-            chances = guide_chances(chances, state.memory[EVIDENCE_KEY].array)
+        chances = guide_chances(state.memory[CHANCES_KEY].array, state.memory[EVIDENCE_KEY].array)
 
         tree = noise.draw(model, chances, self.summation.me.rng("splits", state.round))
         task = LeafTask(
@@ -115,11 +113,11 @@ class HistogramRound:
 
         sums = np.rint(total).reshape(outputs, -1, 2) * task.step
         trees = [noise.fit_leaves(model, tree, tree_sums, len(state.parties)) for tree_sums in sums]
-        if noise.is_guided:
-            evidence = state.memory[EVIDENCE_KEY].array
-            for tree_sums in sums:
-                evidence = evidence + noise.score_features(model, tree, tree_sums, len(state.parties))
-            state = structs.replace(state, memory=state.memory | {EVIDENCE_KEY: Tensor(evidence)})
+
+        evidence = state.memory[EVIDENCE_KEY].array
+        for tree_sums in sums:
+            evidence = evidence + noise.score_features(model, tree, tree_sums, len(state.parties))
+        state = structs.replace(state, memory=state.memory | {EVIDENCE_KEY: Tensor(evidence)})
 
         return append_trees(state.params, model, trees), state
 

@@ -59,7 +59,6 @@ class RandomTrees:
     learner: BoostedTrees
     rounds: int
     spare_rounds: int = MAX_SPARE_ROUNDS
-    is_guided: bool = False
 
     releases_per_round = 1
 
@@ -138,7 +137,8 @@ class RandomTrees:
             sums[node] = sums[2 * node + 1] + sums[2 * node + 2]
 
         gradients, hessians = sums.T
-        penalty = self.learner.l2 + _NOISE_PENALTY * self.compute_std(model) * math.sqrt(parties)
+        std = self.compute_std(model) * math.sqrt(parties)
+        penalty = self.learner.l2 + _NOISE_PENALTY * std
         steps = -gradients / (np.maximum(hessians, 0.0) + penalty)
 
         reductions = -gradients * steps / 2
@@ -146,12 +146,10 @@ class RandomTrees:
         gain[splits] = np.maximum(reductions[1::2] + reductions[2::2] - reductions[splits], 0.0)
 
         is_leaf = tree.column < 0
-        values = np.where(is_leaf, self.learner.learning_rate * steps, 0.0)
-        if self.is_guided:
-            std = self.compute_std(model) * math.sqrt(parties)
-            values[is_leaf] = fit_leaf_values(
-                gradients[is_leaf], hessians[is_leaf], std, penalty, self.learner.learning_rate
-            )
+        values = np.zeros(len(steps))
+        values[is_leaf] = fit_leaf_values(
+            gradients[is_leaf], hessians[is_leaf], std, penalty, self.learner.learning_rate
+        )
         return replace(tree, value=values, gain=gain)
 
     def score_features(self, model: Trees, tree: Tree, noisy_sums: Array, parties: int) -> Array:

@@ -272,22 +272,17 @@ class FederatedGBDT(ValuesClients):
         evaluation: when and on which data the model is evaluated.
         stop: the early stopping rule.
         attribution: values each client by retraining on coalitions; None disables it.
-        tight_noise: whether the noise under DP is the smallest that meets the budget, as with ``defaults = "0.8"``. The budget
-            then covers fewer repeated rounds, and each further repetition costs the model one round's trees.
-        guided_splits: whether the random splits of private trees prefer the features that earlier trees found useful, and
-            nearly empty leaves are damped, as with ``defaults = "0.8"``. That costs no privacy.
         propose_trees: whether the sites propose the trees, and the sums give only their leaf values and each column's
-            totals in wide bands, as with ``defaults = "0.8"``. Each total then covers at least ten people, although
+            totals in wide bands. A plan sets this where it can. Each total then covers at least ten people, although
             totals overlap and can still reveal single people's outcomes. A round is one sum. The first rounds fit an
             additive model. The run stops by itself once the loss on the sites' held-out rows no longer falls, and removes
             the trees that have clearly raised it. Otherwise, the server gets the exact histograms of all nodes, and the
             trees equal those of the pooled rows. With proposed trees, ``learning_rate`` is at most 2 divided by the trees
             of a round, and ``min_samples_leaf`` at least 10; the run says if that applies.
         additive_bends: with ``propose_trees``, whether the additive model can follow a U-shaped effect as readily as a
-            straight one, as with ``defaults = "0.8"``. That needs no further total.
+            straight one, as it does by default in a plan. That needs no further total.
         refit: whether to train again on all rows, for the number of rounds that the first training has kept. The run's
-            figures then describe its best model, which is that of the first training. ``defaults = "0.8"`` sets it after a
-            split by time.
+            figures then describe its best model, which is that of the first training. A plan sets it after a split by time.
         public_ranges: the codebook's ranges under a privacy budget. The plan sets this, and it never appears in a plan file.
         noised_evaluation: the evaluation that shares that budget, which the plan sets likewise.
         setup_share: the share of that budget which learns the codebook. The plan sets this too.
@@ -307,8 +302,6 @@ class FederatedGBDT(ValuesClients):
     evaluation: Evaluation = field(default_factory=Evaluation)
     stop: EarlyStopping = field(default_factory=EarlyStopping)
     attribution: Attribution | None = None
-    tight_noise: bool = field(default=False, kw_only=True, repr=False)
-    guided_splits: bool = field(default=False, kw_only=True, repr=False)
     propose_trees: bool = field(default=False, kw_only=True, repr=False)
     additive_bends: bool = field(default=False, kw_only=True, repr=False)
     refit: bool = field(default=False, kw_only=True, repr=False)
@@ -384,23 +377,21 @@ class FederatedGBDT(ValuesClients):
         n_trainings = self.n_trainings if self.attribution is None else self.attribution.count_trainings()
         rounds = self.rounds + (n_trainings - 1) * (self.rounds + 1)
 
-        mechanism = self.record_level_dp
         reserved = self.setup_share + (0.0 if self.noised_evaluation is None else self.noised_evaluation.release.share)
-        if self.tight_noise or reserved:
-            mechanism = mechanism.leave_share(reserved)
+        mechanism = self.record_level_dp.leave_share(reserved)
 
         spare_rounds = MAX_SPARE_ROUNDS
         if self.may_omit_trees:
             spare_rounds = min(spare_rounds, rounds // _ROUNDS_PER_SPARE)
 
         if self.public_ranges is not None:
-            return RandomTrees(mechanism, self.public_ranges, learner.form, rounds, spare_rounds, self.guided_splits)
+            return RandomTrees(mechanism, self.public_ranges, learner.form, rounds, spare_rounds)
         return HistogramNoise(mechanism, self.ranges, learner.form, rounds, spare_rounds=min(spare_rounds, 1))
 
     @property
     def may_omit_trees(self) -> bool:
         """Whether the last rounds add no trees once repetitions have used up the budget. That would distort a valuation."""
-        return self.tight_noise and self.attribution is None
+        return self.record_level_dp is not None and self.attribution is None
 
     def adapt_to(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Protocol:
         if self.attribution is None:
@@ -516,8 +507,6 @@ class FederatedGBDT(ValuesClients):
             reveal_histograms=True,
             quorum=1.0,
             record_level_dp=None,
-            tight_noise=False,
-            guided_splits=False,
             propose_trees=False,
             additive_bends=False,
             refit=False,
@@ -559,8 +548,6 @@ class FederatedGBDT(ValuesClients):
             raise ConfigError(
                 "FederatedGBDT: without record_level_dp the bins are computed from the data; remove ranges"
             )
-        if self.guided_splits and self.ranges:
-            raise ConfigError("FederatedGBDT: with ranges, the splits come from noisy histograms; remove guided_splits")
         self._require_protected_histograms(aggregation)
         evaluator = NoisedEvaluator.of(self, learner, aggregation)
 
@@ -985,8 +972,7 @@ class _Server:
 
         params = encode_trees(replace(model, bins=divide_ranges(zip(low, high, strict=True), model.bins.count)))
         memory = {CHANCES_KEY: Tensor(chances.copy()), compact.MASK_KEY: compact.make_mask(params["edges"])}
-        if self.protocol.guided_splits:
-            memory[EVIDENCE_KEY] = Tensor(np.zeros((len(chances), 2)))
+        memory[EVIDENCE_KEY] = Tensor(np.zeros((len(chances), 2)))
         return replaced(state, params=params, memory=state.memory | memory)
 
     async def _collect_local_trees(self, state: GroveState) -> tuple[Params | None, GroveState]:

@@ -40,8 +40,7 @@ class FedAvg(Synchronous):
     Args:
         server_learning_rate: the factor on the mean update.
         refit: whether to train again on all rows, for the number of rounds that the first training has kept. The run's
-            figures then describe its best model, which is that of the first training. ``defaults = "0.8"`` sets it after a
-            split by time.
+            figures then describe its best model, which is that of the first training. A plan sets it after a split by time.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
     """

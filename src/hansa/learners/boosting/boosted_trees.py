@@ -78,7 +78,6 @@ class BoostedTrees(RecordsSettings):
         adaptive_bins: whether a feature's values get only as many bins as the square root of the number of rows, but at
             least 16, within ``max_bins``. It has no effect under differential privacy, where that number is unknown.
         non_negative: whether a regression predicts 0 in place of a negative value. A plan's ``[preparation]`` can set it.
-        names_hazard: whether ``hansa predict`` names the output of the Cox loss ``relative_hazard``, and not ``prediction``.
     """
 
     reads_float64: ClassVar[bool] = True
@@ -98,7 +97,6 @@ class BoostedTrees(RecordsSettings):
     metrics: tuple[measures.MetricSpec, ...] | None = None
     adaptive_bins: bool = field(default=False, kw_only=True)
     non_negative: bool = field(default=False, kw_only=True, repr=False)
-    names_hazard: bool = field(default=False, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)

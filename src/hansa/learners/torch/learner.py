@@ -199,7 +199,6 @@ class Torch(RecordsSettings):
             With float16, ``GradScaler`` scales the loss. If the gradient overflows in a party's first step, that step is
             repeated with a smaller scale, whereas a later step is skipped.
         drop_last: whether to drop an epoch's incomplete last batch, unless it is the only one.
-        expected_fits: has no effect; it is accepted because stored plans may have it.
         layer_lr_scales: per-layer learning-rate multipliers by parameter-name prefix, such as ``{"body": 0.1}``; 0 freezes a layer.
             The innermost match applies.
         unfreeze_at_round: the first round in which a layer is trained, such as ``{"body": 5}``; others train from the start.
@@ -229,7 +228,6 @@ class Torch(RecordsSettings):
     device: str = "auto"
     precision: Literal["float32", "bfloat16", "float16"] = "float32"
     drop_last: bool = False
-    expected_fits: int = 0
     layer_lr_scales: Mapping[str, float] = field(default_factory=dict, hash=False)
     unfreeze_at_round: Mapping[str, int] = field(default_factory=dict, hash=False)
     dp_sgd: DPSGDConfig | None = None
@@ -242,7 +240,7 @@ class Torch(RecordsSettings):
     resolved_metrics: tuple[Metric, ...] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        coerce_fields(self, "batch_size", "epochs", "steps", "max_grad_norm", "drop_last", "device", "expected_fits")
+        coerce_fields(self, "batch_size", "epochs", "steps", "max_grad_norm", "drop_last", "device")
         coerce_fields(self, "accumulate_grad_batches", "evaluation_batch_size", "keep_optimizer", "channels_last")
 
         self._check_model_and_optimizer()
@@ -285,7 +283,6 @@ class Torch(RecordsSettings):
             if getattr(self, name) is not None:
                 validation.count(f"Torch.{name}", getattr(self, name))
 
-        validation.count("Torch.expected_fits", self.expected_fits, least=0)
         if self.max_grad_norm is not None:
             validation.positive("Torch.max_grad_norm", self.max_grad_norm)
 

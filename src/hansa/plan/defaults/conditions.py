@@ -76,12 +76,6 @@ def leaves_regression_loss_open(plan: PlanDraft) -> bool:
     return is_plain_number and get_learner_facts(plan.learner).infers_loss
 
 
-def predicts_hazards(plan: PlanDraft) -> bool:
-    """Return whether the plan has survival times. It gives its learner the Cox loss only later."""
-    has_event = "event" in plan.preparation or "event" in read_source_options(plan.data)
-    return has_event or get_learner_facts(plan.learner).loss == "cox"
-
-
 def asks_for_bends(plan: PlanDraft) -> bool:
     """Return whether the plan gives its numbers bends."""
     return bool(plan.preparation.get(BENDS))
@@ -192,17 +186,6 @@ def protects_devices(plan: PlanDraft) -> bool:
     return plan.facts.fleet.uses_dp
 
 
-def adds_own_noise(plan: PlanDraft) -> bool:
-    """Return whether the protocol has record-level noise, or will get it from the plan's budget."""
-    noise = plan.facts.noise
-    if noise is None:
-        return False
-
-    has_own_budget = noise.budget is not None
-    accepts_plan_budget = noise.with_budget is not None
-    return has_own_budget or (accepts_plan_budget and has_budget(plan))
-
-
 def has_few_parties(plan: PlanDraft) -> bool:
     """Return whether nothing suggests that each party is one person or device."""
     terms = plan.protocol.terms()
@@ -302,11 +285,6 @@ def minimizes_cross_entropy(plan: PlanDraft) -> bool:
 def boosts_without_noise(plan: PlanDraft) -> bool:
     """Return whether the server chooses the trees' bins from exact counts."""
     return plan.protocol_name == "boosting" and plan.get_protocol_setting("record_level_dp") is None
-
-
-def splits_at_random(plan: PlanDraft) -> bool:
-    """Return whether private trees draw their splits."""
-    return bool(plan.get_protocol_setting("tight_noise")) and not plan.get_protocol_setting("ranges")
 
 
 def can_propose_trees(plan: PlanDraft) -> bool:

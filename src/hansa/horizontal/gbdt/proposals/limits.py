@@ -38,7 +38,7 @@ def describe_limits(learner: BoostedTrees, n_sites: int) -> dict[str, str]:
     if rate < learner.learning_rate:
         n_trees = n_proposed_trees + CORRECTIONS_PER_ROUND
 
-        # From four sites on, even the edition's rate exceeds the limit, so the note gives only the rate that is used.
+        # From four sites on, even the default rate exceeds the limit, so the note gives only the rate that is used.
         notes["learning_rate"] = f"each of the {n_trees} trees of a round uses {rate:.3g}, because their steps add up"
 
     if learner.min_samples_leaf < MIN_PEOPLE:

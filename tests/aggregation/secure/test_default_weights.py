@@ -1,4 +1,4 @@
-"""From the edition 0.8 on, a secure sum trains the model that a plain mean would, or the run says why not."""
+"""By default, a secure sum trains the model that a plain mean would, or the run says why not."""
 
 import numpy as np
 import pytest
@@ -16,8 +16,8 @@ def data():
     return hs.data.load("sklearn:digits").partition(hs.data.Dirichlet(alpha=0.2), parties=6, seed=0)
 
 
-def make_plan(aggregation, protocol=None, defaults="0.8", **settings):
-    return hs.Plan(protocol or hs.FedAvg(rounds=2), hs.learners.Softmax(), aggregation, defaults=defaults, **settings)
+def make_plan(aggregation, protocol=None, **settings):
+    return hs.Plan(protocol or hs.FedAvg(rounds=2), hs.learners.Softmax(), aggregation, **settings)
 
 
 def list_clipped_rounds(run):
@@ -34,21 +34,17 @@ def test_secure_sum_equals_the_mean(name, data):
     assert not list_clipped_rounds(secure)
 
 
-def test_earlier_editions_and_stated_weights_stay_equal(data):
+def test_stated_weights_stay_equal(data):
     uniform = hs.simulate(make_plan(hs.mean("uniform")), data).params.flat
-    for plan in [
-        make_plan(hs.clip(100.0) | hs.secure_sum(), defaults="0.7"),
-        make_plan(hs.clip(100.0) | hs.secure_sum(weights="uniform")),
-    ]:
-        np.testing.assert_allclose(hs.simulate(plan, data).params.flat, uniform, atol=1e-5)
+    plan = make_plan(hs.clip(100.0) | hs.secure_sum(weights="uniform"))
+    np.testing.assert_allclose(hs.simulate(plan, data).params.flat, uniform, atol=1e-5)
 
     assert np.abs(uniform - hs.simulate(make_plan(hs.mean()), data).params.flat).max() > 1e-3
 
 
-def test_only_the_new_edition_reveals_the_counts():
-    for defaults, is_new in [("0.7", False), ("0.8", True)]:
-        plan = make_plan(hs.clip(1.0) | hs.secure_sum(), defaults=defaults)
-        assert statement(plan, 3).sums_example_counts == is_new
+def test_only_weights_by_examples_reveal_the_counts():
+    assert statement(make_plan(hs.clip(1.0) | hs.secure_sum()), 3).sums_example_counts
+    assert not statement(make_plan(hs.clip(1.0) | hs.secure_sum(weights="uniform")), 3).sums_example_counts
 
 
 @pytest.mark.parametrize(
