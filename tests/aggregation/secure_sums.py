@@ -20,7 +20,8 @@ ROUNDING_ATOL = 1e-8
 
 
 def plan(aggregation: Any, learner: Any = None, rounds: int = 2, cohort: int = 5, **settings: Any) -> hs.Plan:
-    settings = {"deadline": 10.0, "evaluation": hs.Evaluation(parties=0), **settings}
+    # With this quorum, three of the five clients suffice, so that the dropouts of a test meet the secure sum's own thresholds.
+    settings = {"deadline": 10.0, "quorum": 0.5, "evaluation": hs.Evaluation(parties=0), **settings}
     return hs.Plan(hs.FedAvg(rounds=rounds, cohort=cohort, **settings), learner or LeastSquares(), aggregation)
 
 

@@ -377,7 +377,7 @@ def random_k_mask(full: Array, round: int) -> Array:
     [
         (hs.top_k(0.4) | hs.mean(), top_k_mask, "examples", laws.TOLERANCE),
         (hs.random_k(0.4, error_feedback=True) | hs.mean(), random_k_mask, "examples", laws.TOLERANCE),
-        (hs.clip(9.0) | hs.random_k(0.4, error_feedback=True) | hs.secure_sum(), random_k_mask, "uniform", 1e-6),
+        (hs.clip(9.0) | hs.random_k(0.4, error_feedback=True) | hs.secure_sum(), random_k_mask, "examples", 1e-6),
     ],
 )
 def test_residual_is_added_to_next_update(aggregation: Any, select: Any, weights: str, atol: float) -> None:

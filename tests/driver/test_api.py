@@ -31,7 +31,7 @@ AGGREGATIONS = {
     "mean": hs.mean(),
     "median": hs.median(),
     "error feedback": hs.top_k(0.3) | hs.mean(),
-    "secure sum": hs.clip(5.0) | hs.secure_sum(),
+    "secure sum": hs.clip(5.0) | hs.secure_sum(weights="uniform"),
 }
 
 

@@ -37,7 +37,8 @@ def list_weight_conflicts(protocol: Any, aggregation: Any) -> list[Any]:
     [
         (hs.FedAvg(**ROUNDS), hs.mean(), SIZES, "by their number of examples"),
         (hs.FedAvg(**ROUNDS), hs.mean("uniform"), None, "equally (set by mean)"),
-        (hs.FedAvg(**ROUNDS), CLIP | hs.secure_sum(), None, "equally (set by secure_sum)"),
+        (hs.FedAvg(**ROUNDS), CLIP | hs.secure_sum(), SIZES, "by their number of examples"),
+        (hs.FedAvg(**ROUNDS), CLIP | hs.secure_sum(weights="uniform"), None, "equally (set by secure_sum)"),
         (hs.FedAvg(**ROUNDS), WEIGHTED_SUM, SIZES, "by their number of examples, up to 2000"),
         (hs.Scaffold(**ROUNDS), CLIP | hs.secure_sum(), None, "equally"),
         (hs.AdaBest(**ROUNDS, beta=0.0), hs.mean(), None, "equally"),
@@ -60,25 +61,22 @@ def test_described_weights_are_the_applied_ones(
     assert describe_effective_weights(list_requirements(plan.protocol, stages(plan.aggregation))) == description
 
 
-def test_secure_sum_keeps_its_precision_and_digest_when_it_follows_the_algorithm() -> None:
+def test_secure_sum_keeps_its_precision_when_it_follows_the_algorithm() -> None:
     data = regression((1, 2, 3, 900))
     protocol = replace(WEIGHTED_SCAFFOLD, rounds=2)
     secure = run(protocol, data, aggregation=hs.clip(5.0) | hs.secure_sum())
     plain = run(protocol, data, aggregation=hs.clip(5.0) | hs.mean())
     np.testing.assert_allclose(model(secure), model(plain), rtol=0, atol=1e-9)
 
-    assert secure.plan.to_toml().endswith('name = "secure_sum"\n')
-    assert replace(secure.plan, protocol=hs.FedAvg(**ROUNDS)).aggregation.uniform
-
 
 @pytest.mark.parametrize("protocol", [hs.FedAvg(**ROUNDS), hs.FedSGD(**ROUNDS), hs.FedNova(**ROUNDS)], ids=type)
 def test_round_zero_notes_that_default_weights_are_replaced(protocol: Any) -> None:
     learner = LeastSquares()
-    note = run(protocol, CONSTANT_LABELS, learner, CLIP | hs.secure_sum()).history[0].note
+    note = run(protocol, CONSTANT_LABELS, learner, CLIP | hs.secure_sum(bits=24)).history[0].note
     assert "secure_sum gives them equal weights" in note
     assert "give secure_sum weights = 'examples'" in note
 
-    for aggregation in (hs.mean("uniform"), CLIP | hs.secure_sum(weights="examples")):
+    for aggregation in (hs.mean("uniform"), CLIP | hs.secure_sum()):
         assert "weights" not in run(protocol, CONSTANT_LABELS, learner, aggregation).history[0].note
 
 

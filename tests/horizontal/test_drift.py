@@ -190,7 +190,7 @@ def test_negative_client_scalar_cannot_reverse_the_step(protocol: Any, number: s
     ],
 )
 def test_client_scalars_pass_through_secure_aggregation(protocol: Any) -> None:
-    clear = run(protocol, DATA, aggregation=hs.clip(100.0) | hs.mean("uniform"))
+    clear = run(protocol, DATA, aggregation=hs.clip(100.0) | hs.mean())
     secure = run(protocol, DATA, aggregation=hs.clip(100.0) | hs.secure_sum())
     np.testing.assert_allclose(model(secure), model(clear), atol=1e-4)
     for noised in (

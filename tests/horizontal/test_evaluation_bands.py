@@ -47,7 +47,8 @@ def evaluate(classes, sizes, aggregation=hs.secure_sum, **settings):
     sites = {f"site-{number}": (*draw(100), *draw(rows)) for number, rows in enumerate(sizes)}
     data = hs.data.from_parties(sites)
     learner = hs.learners.Softmax() if classes else hs.learners.Linear()
-    trained = hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=len(sizes)), learner), data)
+    training = hs.FedAvg(rounds=3, cohort=len(sizes), evaluation=hs.Evaluation(parties=0))  # it sends no totals
+    trained = hs.simulate(hs.Plan(training, learner), data)
 
     plan = hs.Plan(ModelEvaluation(rows="held_out", **settings), learner, aggregation())
     run = hs.simulate(plan, data, inputs={"model": trained})

@@ -18,7 +18,7 @@ from hansa.learners.boosting.binning import Bins
 from hansa.learners.boosting.grower import build_histograms
 
 Array = npt.NDArray[Any]
-SMALL = GradientBoosting(rounds=3, max_depth=3, min_samples_leaf=2, learning_rate=0.5)
+SMALL = GradientBoosting(rounds=3, max_depth=3, min_samples_leaf=2, learning_rate=0.5, validation_fraction=0.0)
 
 
 def make_table(seed: int, rows: int = 60) -> tuple[Array, Array]:

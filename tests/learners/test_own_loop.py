@@ -98,7 +98,7 @@ def test_client_level_dp_needs_local_or_frozen_statistics(buffers):
         hs.FedAvg(rounds=1, cohort=3),
         learner,
         hs.clip(1.0) | hs.mean("uniform"),
-        privacy=hs.privacy.PrivacyBudget(epsilon=8.0),
+        privacy=hs.privacy.PrivacyBudget(epsilon=8.0, unit="client"),
     )
     run = hs.simulate(plan, IMAGES, workers=1, progress=False)
     if buffers == "average":

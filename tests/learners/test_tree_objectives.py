@@ -49,13 +49,13 @@ QUIET = hs.Evaluation(every=0, parties=0)
 def train(how, loss, y, weights=None, x=X, parties=3, aggregation=None, **more):
     """Return the trees of three rounds; ``how`` is the setting or the library."""
     if how == "single":
-        return GradientBoosting(rounds=3, loss=loss, **SETTINGS | more).train(x, y, weights)
+        return GradientBoosting(rounds=3, validation_fraction=0.0, loss=loss, **SETTINGS | more).train(x, y, weights)
     learner = {
         "xgboost": lambda: XGBoost({"objective": XGBOOST[loss], "eta": 0.5, "max_depth": 2}),
         "lightgbm": lambda: LightGBM(
             {"objective": LIGHTGBM[loss], "learning_rate": 0.5, "max_depth": 2, "lambda_l2": 1.0}
         ),
-    }.get(how, lambda: BoostedTrees(loss=loss, **SETTINGS | more))()
+    }.get(how, lambda: BoostedTrees(loss=loss, colsample_bynode=1.0, **SETTINGS | more))()
     data = hs.data.arrays(x, y, weights=weights).partition(hs.data.IID(), parties=parties, test=0.0)
     protocol = hs.FederatedGBDT(rounds=3, bagging=how != "horizontal", reveal_histograms=True, evaluation=QUIET)
     return learner.form.trees(
@@ -148,7 +148,7 @@ def test_secure_aggregation_and_partition_do_not_change_the_trees(loss):
 )
 def test_secureboost_matches_the_single_table(loss, unit, scheme):
     ids, x, y, weights = np.arange(100), X[:100], TARGETS[loss][:100] * unit, WEIGHTS[:100] - 1
-    trees = GradientBoosting(rounds=2, loss=loss, **{**SETTINGS, "min_samples_leaf": 5})
+    trees = GradientBoosting(rounds=2, validation_fraction=0.0, loss=loss, **{**SETTINGS, "min_samples_leaf": 5})
     data = {
         "guest": hs.data.arrays(x[:, 1:], y, ids=ids, weights=weights),
         "host": hs.data.arrays(x[:, :1], None, ids=ids),
@@ -303,7 +303,7 @@ def load_table(tmp_path, options, **columns):
 
 
 def fit_table(data, loss, folder=None):
-    learner = BoostedTrees(loss=loss, **SETTINGS)
+    learner = BoostedTrees(loss=loss, colsample_bynode=1.0, **SETTINGS)
     plan = hs.Plan(hs.FederatedGBDT(rounds=3, reveal_histograms=True), learner)
     return learner.trees(hs.simulate(plan, data, folder=folder).raise_if_failed().params)
 

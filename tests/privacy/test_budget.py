@@ -82,13 +82,15 @@ def release(run_plan: hs.Plan) -> Event:
     ],
 )
 def test_noise_is_calibrated_to_budget(settings: dict[str, Any], aggregation: Any, expected: list[str]) -> None:
-    run_plan = plan(PrivacyBudget(3.0), aggregation, **settings)
+    run_plan = plan(PrivacyBudget(3.0, unit="client"), aggregation, **settings)
     assert [type(stage).__name__ for stage in hs.aggregation.stages(run_plan.aggregation)] == expected
     assert 2.95 < account(SelfComposed(release(run_plan), 20)).epsilon <= 3.0
 
 
 def test_calibrated_plan_round_trips_and_epsilon_changes_digest() -> None:
-    text = hs.Plan(hs.FedAvg(rounds=20, cohort=10), hs.learners.Softmax(), privacy=PrivacyBudget(3.0)).to_toml()
+    text = hs.Plan(
+        hs.FedAvg(rounds=20, cohort=10), hs.learners.Softmax(), privacy=PrivacyBudget(3.0, unit="client")
+    ).to_toml()
     run_plan = parse(text, {})[0]
     assert run_plan.to_toml() == text and run_plan.protocol.terms().rounds == 20
     edited = parse(text.replace("epsilon = 3.0", "epsilon = 1.5"), {})[0]
@@ -99,7 +101,7 @@ def test_calibrated_plan_round_trips_and_epsilon_changes_digest() -> None:
 
 
 def test_run_stops_before_exceeding_budget() -> None:
-    run_plan = plan(PrivacyBudget(3.0), NOISED)
+    run_plan = plan(PrivacyBudget(3.0, unit="client"), NOISED)
     run = hs.simulate(run_plan, TEN_CLIENTS).raise_if_failed()
     rounds = len(run.history) - 1
     assert f"The budget is epsilon 3; the run ends there, after {rounds} of 20 rounds" in statement(run_plan).guarantee
@@ -113,15 +115,15 @@ def test_run_stops_before_exceeding_budget() -> None:
 @pytest.mark.parametrize(
     ("change", "error_text"),
     [
-        (lambda: plan(PrivacyBudget(3.0), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0)), "epsilon 4.38 at delta 1e-05, client-level, add/remove adjacency, which exceeds the budget"),
-        (lambda: plan(PrivacyBudget(3.0), evaluation=hs.Evaluation(parties_every=1)), "evaluation.parties_every"),
-        (lambda: plan(PrivacyBudget(3.0), hs.mean({"client-0": 2.0})), "cannot add noise .* write weights = 'uniform'"),
-        (lambda: plan(PrivacyBudget(3.0), hs.median()), "cannot add noise .* 'median' does not support client-level DP"),
+        (lambda: plan(PrivacyBudget(3.0, unit="client"), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0)), "epsilon 4.38 at delta 1e-05, client-level, add/remove adjacency, which exceeds the budget"),
+        (lambda: plan(PrivacyBudget(3.0, unit="client"), evaluation=hs.Evaluation(parties_every=1)), "evaluation.parties_every"),
+        (lambda: plan(PrivacyBudget(3.0, unit="client"), hs.mean({"client-0": 2.0})), "cannot add noise .* write weights = 'uniform'"),
+        (lambda: plan(PrivacyBudget(3.0, unit="client"), hs.median()), "cannot add noise .* 'median' does not support client-level DP"),
         (lambda: plan(PrivacyBudget(3.0, unit="example")), "example-level DP"),
         (lambda: plan(PrivacyBudget(0.0)), "positive number"),
         (lambda: plan(PrivacyBudget(3.0, delta=1.0)), "between 0 and 1"),
-        (lambda: plan(PrivacyBudget(1e-7)), "cannot calibrate"),
-        (lambda: hs.Plan(hs.FedBuff(rounds=1, concurrency=2, buffer_size=2), LeastSquares(), privacy=PrivacyBudget(3.0)), "FedBuff does not support a privacy budget"),
+        (lambda: plan(PrivacyBudget(1e-7, unit="client")), "cannot calibrate"),
+        (lambda: hs.Plan(hs.FedBuff(rounds=1, concurrency=2, buffer_size=2), LeastSquares(), privacy=PrivacyBudget(3.0, unit="client")), "FedBuff does not support a privacy budget"),
     ],
 )  # fmt: skip
 def test_rejects_infeasible_budget(change: Any, error_text: str) -> None:
@@ -131,7 +133,7 @@ def test_rejects_infeasible_budget(change: Any, error_text: str) -> None:
 
 
 def test_clients_reject_rounds_beyond_budget() -> None:
-    run_plan = plan(PrivacyBudget(6.0), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0), rounds=2)
+    run_plan = plan(PrivacyBudget(6.0, unit="client"), hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0), rounds=2)
     allowed = run_plan.protocol.allowance
     assert allowed is not None
     greedy = hs.FedAvg(rounds=allowed.rounds + 1, cohort=10, quorum=1.0, evaluation=hs.Evaluation(parties=0))
@@ -343,7 +345,7 @@ def test_budgeted_protocol_passes_conformance_checks() -> None:
 
 
 def test_reported_epsilon_is_an_upper_bound() -> None:
-    allowance = plan(PrivacyBudget(3.0), NOISED, rounds=9).protocol.allowance
+    allowance = plan(PrivacyBudget(3.0, unit="client"), NOISED, rounds=9).protocol.allowance
     assert allowance is not None
     true = np.array([account(SelfComposed(GaussianEvent(4.0), r)).epsilon for r in range(1, allowance.rounds + 1)])
     reported = np.array([spent(allowance, r) for r in range(1, allowance.rounds + 1)])

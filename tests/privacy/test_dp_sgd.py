@@ -256,7 +256,7 @@ def test_audit_detects_each_injected_fault(flaw: str) -> None:
 
 
 def test_example_budget_is_calibrated_and_counted_per_party() -> None:
-    budget = PrivacyBudget(3.0, unit="example")
+    budget = PrivacyBudget(3.0, unit="example", evaluation_share=0.0)
     plan = hs.Plan(
         hs.FedAvg(rounds=10, cohort=4), Softmax(batch_size=500, dp_sgd=DPSGDConfig(max_grad_norm=0.5)), privacy=budget
     )

@@ -220,7 +220,7 @@ def test_rounding_never_gets_a_clipped_update_rejected(dtype):
     ("evaluation", "privacy", "exclusion"),
     [
         (Evaluation(), None, "nodes report none"),
-        (Evaluation(), PrivacyBudget(3.0), "nodes report none"),
+        (Evaluation(), PrivacyBudget(3.0, unit="client"), "nodes report none"),
         (Evaluation(parties_every=1), None, "clients report exact metrics"),
         (Evaluation(parties=0, held_out_clients=1), None, "clients report exact metrics"),
     ],

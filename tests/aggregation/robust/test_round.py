@@ -100,7 +100,7 @@ def test_records_and_report_show_outliers(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("rule", "settings", "reason"),
     [
-        (hs.krum(1), {}, "Krum needs 5 updates .* 1 Byzantine.* may have 3; set the protocol's quorum to 1"),
+        (hs.krum(1), {}, "Krum needs 5 updates .* 1 Byzantine.* may have 4; set the protocol's quorum to 1"),
         (hs.krum(2), {"quorum": 1.0}, "Krum needs 7 .* may have 5; increase the cohort or lower 'byzantine'"),
         (hs.trimmed_mean(0.4), {"quorum": 0.2}, "TrimmedMean needs 3 .* may have 1; .*quorum to 1"),
         (

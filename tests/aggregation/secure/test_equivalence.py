@@ -248,7 +248,8 @@ def test_no_note_about_exact_mean_under_dp():
 
 @pytest.mark.parametrize("secure", SUMS)
 @pytest.mark.parametrize(
-    ("settings", "phrase"), [({}, "equal weight"), ({"weights": "examples", "max_weight": 30}, "capped at 30")]
+    ("settings", "phrase"),
+    [({"weights": "uniform"}, "equal weight"), ({"weights": "examples", "max_weight": 30}, "capped at 30")],
 )
 def test_explain_and_summary_state_weights(secure, settings, phrase):
     aggregation = hs.clip(1.0) | getattr(hs, secure)(**settings)

@@ -27,8 +27,8 @@ from hansa.testing.interception import tampered
 from tests.aggregation import secure_sums
 from tests.aggregation.secure_sums import DATA, PLAIN, ROUNDING_ATOL, map_fields, tamper, train_model
 
-ENCRYPTED = hs.clip(1.0) | hs.encrypted_sum()
-THREE_HOLDERS = hs.clip(1.0) | hs.encrypted_sum(key_holders=3)
+ENCRYPTED = hs.clip(1.0) | hs.encrypted_sum(scheme="rlwe")
+THREE_HOLDERS = hs.clip(1.0) | hs.encrypted_sum(scheme="rlwe", key_holders=3)
 """One of five clients may be corrupt: all three key holders must sign, and two suffice to decrypt the sum."""
 RECEIVED: dict[str, set[type[Message]]] = {
     "server": {SealingKey, Encrypted, Witnessed, KeySum},
@@ -67,7 +67,9 @@ def test_equals_uniform_mean(aggregation: Any) -> None:
     ("settings", "atol"), [({"bits": 16}, 3e-4), ({"bits": 24, "security": "256-bit"}, 1e-6)], ids=["16", "24"]
 )
 def test_fewer_bits_increase_quantization_error(settings: Any, atol: float) -> None:
-    laws.equals_oracle(plan(hs.clip(1.0) | hs.encrypted_sum(**settings)), DATA, train_model(PLAIN), atol=atol)
+    laws.equals_oracle(
+        plan(hs.clip(1.0) | hs.encrypted_sum(scheme="rlwe", **settings)), DATA, train_model(PLAIN), atol=atol
+    )
 
 
 @pytest.mark.parametrize("bits", [32, 48])
@@ -109,14 +111,14 @@ def test_sum_at_clip_norm_does_not_overflow_into_next_slot() -> None:
 
 @pytest.mark.slow
 def test_composes_with_distributed_dp() -> None:
-    noised = hs.clip(1.0) | hs.skellam(1e-3) | hs.encrypted_sum()
+    noised = hs.clip(1.0) | hs.skellam(1e-3) | hs.encrypted_sum(scheme="rlwe")
     laws.equals_oracle(plan(noised, quorum=1.0, rounds=1), DATA, train_model(PLAIN, rounds=1), atol=0.01)
 
 
 def test_upload_size_matches_docs_and_non_holders_finish_early() -> None:
     data = regression((8, 9, 7, 10, 6), features=3000)
     for bits, bytes_per_value, share in ((32, 6, 4 * 2048), (24, 4, 4 * 4096), (16, 8 / 3, 4 * 4096)):
-        aggregation = hs.clip(1.0) | hs.encrypted_sum(key_holders=3, bits=bits)
+        aggregation = hs.clip(1.0) | hs.encrypted_sum(scheme="rlwe", key_holders=3, bits=bits)
         run = hs.simulate(plan(aggregation, rounds=1), data, record=("server", "client-0", "client-4"))
         sent = next(message for _, message in run.view("server").messages if isinstance(message, Encrypted))
         assert sent.vector.array.nbytes == pytest.approx(bytes_per_value * 3000, abs=400)
@@ -307,15 +309,15 @@ def test_replayed_ciphertext_does_not_count() -> None:
 
 def test_unsafe_settings_are_rejected() -> None:
     with pytest.raises(ConfigError, match="key_holders must be at least 3, not 2"):
-        hs.encrypted_sum(key_holders=2)
+        hs.encrypted_sum(scheme="rlwe", key_holders=2)
     with pytest.raises(ConfigError, match="security must be one of 128-bit, 192-bit, 256-bit, not '64-bit'"):
-        hs.encrypted_sum(security="64-bit")  # type: ignore[arg-type]
+        hs.encrypted_sum(scheme="rlwe", security="64-bit")  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="3 key holders among 20 clients could all collude; set key_holders = 5"):
         plan(cohort=20)
     with pytest.raises(ConfigError, match="a cohort of 101 is too large for one sum"):
         plan(ENCRYPTED, cohort=101)
     with pytest.raises(ConfigError, match="must be clipped first"):
-        plan(hs.encrypted_sum())
+        plan(hs.encrypted_sum(scheme="rlwe"))
 
 
 def test_secrets_are_not_printed() -> None:
@@ -324,6 +326,6 @@ def test_secrets_are_not_printed() -> None:
 
 def test_twenty_clients_need_five_key_holders() -> None:
     data = regression((4,) * 20, features=3)
-    aggregation = hs.clip(1.0) | hs.encrypted_sum(key_holders=5)
+    aggregation = hs.clip(1.0) | hs.encrypted_sum(scheme="rlwe", key_holders=5)
     plain = laws.outcome(hs.simulate(plan(PLAIN, rounds=1, cohort=20), data), "server")
     laws.equals_oracle(plan(aggregation, rounds=1, cohort=20), data, plain, atol=1e-7)

@@ -121,7 +121,7 @@ def aim_at_groups(column, levels):
     yield "survival strata", Survival("days", DAILY, by="hiv", strata=column, report_at=COARSE, horizon=400.0)
     yield "survival by site", Survival("days", COARSE, by=column, groups=levels, strata="site", robust=True)
     yield "balance of arms", Balance(column, ("cd4",), arms=levels[-2:], outcome="hiv", event_value="yes")
-    yield "survival", Survival("days", COARSE, by=column, groups=levels, interval="log-log", median_method="midpoint")
+    yield "survival", Survival("days", COARSE, by=column, groups=levels, interval="log-log", median_method="first")
 
 
 def aim_at_secrets():

@@ -22,7 +22,13 @@ POLICY = {
     **{key: ["*"] for key in ("protocols", "learners", "submitters", "data", "aggregators")},
     "allowed_imports": ["tests.horizontal.lora_model:*", "tests.generated.protocols.batch_norm_model:*"],
     "approval": "manual", "min_parties": 1, "min_key_level": "toy", "max_deadline": 3600.0, "allow_evaluation": True,
-    "defaults": "0.3",  # the plans use every construction, and their results must equal those of a simulation
+    # The plans use every construction, and their results must equal those of a simulation.
+    "trust_hub": True, "published_constructions_only": False, "check_every_delta": False, "hold_retraining": False,
+    "allow_split_learning": True,
+    "disclosure": {
+        "min_site_rows": 0, "max_parameters_per_row": 0.0, "max_levels": 0, "max_levels_per_row": 0.0, "check_complements": False,
+        "check_dominance": False, "check_training": False, "require_declarations": False,
+    },
 }  # fmt: skip
 
 

@@ -82,7 +82,7 @@ SPECIAL = {
     **{name: _set(name, learner=LORA) for name in ("rolora", "hetlora")},
     **{name: _set(name, {"synthetic_examples": 9}) for name in ("fedmd", "feddf", "one_shot")},
     **{name: _set(name, {"local_steps": 2}) for name in ("perfedavg", "pfedme")},
-    "fleet": _set("fleet", {"population": "phones"}),
+    "fleet": _set("fleet", {"population": "phones", "min_separation": 1}),
     "fleet_statistics": _set("fleet_statistics", {"population": "phones", "means": {"target": [0.0, 2.0]}}),
     "driver": _set("driver", {"main": small_driver.REFERENCE}),
     "fedbn": _set("fedbn", learner=BATCH_NORM),

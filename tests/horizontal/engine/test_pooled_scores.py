@@ -196,7 +196,7 @@ def test_status_says_which_rows_chose_the_stopping_round(simulate, tmp_path):
 
 def test_no_exact_totals_leave_a_run_with_noise_or_without_an_auc(simulate):
     noisy = hs.clip(1.0) | hs.mean("uniform") | hs.aggregation.gaussian(1.0)
-    for plan in (hs.Plan(FEDAVG, RANKING, noisy), hs.Plan(FEDAVG, Softmax())):
+    for plan in (hs.Plan(FEDAVG, RANKING, noisy), hs.Plan(FEDAVG, Softmax(metrics=["accuracy"]))):
         run, seen = simulate(plan, make_data(), "none")
         assert not seen and not run.assessments
 

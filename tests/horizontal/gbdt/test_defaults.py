@@ -17,7 +17,6 @@ from tests.horizontal.gbdt.tables import load_plan, write_sites
 def test_a_secure_sum_of_histograms_needs_no_clip():
     bare = hs.Plan(hs.FederatedGBDT(), BoostedTrees(), hs.secure_sum())
     assert bare.digest == hs.Plan(hs.FederatedGBDT(), BoostedTrees(), hs.clip(1.0) | hs.secure_sum()).digest
-    assert "rounds = 100" in bare.to_toml()  # as earlier releases wrote it
 
 
 @pytest.mark.slow

@@ -43,21 +43,24 @@ def train_gbdt(
 ) -> Run:
     aggregation = aggregation or hs.mean()
     protocol = FederatedGBDT(
-        rounds=rounds, **{"reveal_histograms": not aggregation.is_secure, "evaluation": QUIET, **settings}
+        rounds=rounds,
+        **{"reveal_histograms": not aggregation.is_secure, "propose_trees": False, "evaluation": QUIET, **settings},
     )
-    return hs.simulate(hs.Plan(protocol, learner or BoostedTrees(**SMALL), aggregation), data, faults=faults)
+    return hs.simulate(
+        hs.Plan(protocol, learner or BoostedTrees(colsample_bynode=1.0, **SMALL), aggregation), data, faults=faults
+    )
 
 
 @pytest.mark.slow(except_for=["3-more1"])
 @pytest.mark.parametrize(("classes", "more"), [(2, {"max_leaves": 3}), (3, {}), (0, {"loss": "squared_error"})])
 def test_trees_match_pooled_training(classes: int, more: Any) -> None:
     x, y = table(classes)
-    data, learner = pooled_data(classes), BoostedTrees(**SMALL, **more)
+    data, learner = pooled_data(classes), BoostedTrees(colsample_bynode=1.0, **SMALL, **more)
     single, four = (data.partition(hs.data.IID(), parties=count, test=0.0) for count in (1, 4))
     params = train_gbdt(four, learner=learner).raise_if_failed().params
     assert params is not None and params.equals(train_gbdt(single, learner=learner).params)
     model = learner.trees(params)
-    pooled = GradientBoosting(rounds=4, **SMALL, **more).train(x, y, bins=model.bins)
+    pooled = GradientBoosting(rounds=4, validation_fraction=0.0, **SMALL, **more).train(x, y, bins=model.bins)
     assert [tree.column.tolist() for tree in model.trees] == [tree.column.tolist() for tree in pooled.trees]
     # Gradients have 20 bits, scaled to the target range here and to the largest gradient in pooled training.
     np.testing.assert_allclose(model.scores(x), pooled.scores(x), atol=1e-5 * np.ptp(y), rtol=0)
@@ -92,7 +95,7 @@ def test_dropped_client_is_excluded_from_later_trees() -> None:
     fault_free = train_gbdt(data)
     assert run.params is not None and fault_free.params is not None
     with_dropout, without_dropout = (
-        BoostedTrees(**SMALL).trees(params).trees for params in (run.params, fault_free.params)
+        BoostedTrees(colsample_bynode=1.0, **SMALL).trees(params).trees for params in (run.params, fault_free.params)
     )
     assert (
         with_dropout[0].value.tolist() == without_dropout[0].value.tolist()
@@ -189,7 +192,7 @@ def test_run_predicts_new_rows(tmp_path: Path) -> None:
     lines = [f"{a:.4f},{b:g},{c:g},{'abc'[label]}".replace("nan", "") for (a, b, c), label in zip(x, y, strict=True)]
     (tmp_path / "rows.csv").write_text("\n".join(["age,ward,dose,risk", *lines]))
     source = hs.data.load(f"csv:{tmp_path / 'rows.csv'}", target="risk", missing="keep")
-    plan = hs.Plan(FederatedGBDT(rounds=10, reveal_histograms=True), BoostedTrees(**SMALL))
+    plan = hs.Plan(FederatedGBDT(rounds=10, reveal_histograms=True), BoostedTrees(colsample_bynode=1.0, **SMALL))
     hs.simulate(plan, source.partition(hs.data.IID(), parties=3), folder=tmp_path / "run").raise_if_failed()
     predictions = hs.read_run(tmp_path / "run").predict(tmp_path / "rows.csv")
     assert np.mean([prediction == "abc"[label] for prediction, label in zip(predictions, y, strict=True)]) > 0.75
@@ -198,7 +201,7 @@ def test_run_predicts_new_rows(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("classes", "more"), [(2, {}), (3, {"max_leaves": 3}), (0, {"loss": "squared_error"})])
 def test_bagging_with_one_or_identical_clients_matches_boosting(classes: int, more: Any) -> None:
     """Three clients with the same rows fit the same residuals, so their averaged trees make one boosting step."""
-    learner, (x, y) = BoostedTrees(**SMALL, **more), table(classes)
+    learner, (x, y) = BoostedTrees(colsample_bynode=1.0, **SMALL, **more), table(classes)
     x = np.nan_to_num(x)
     data = hs.data.arrays(x, y)
     alone = train_gbdt(
@@ -206,14 +209,14 @@ def test_bagging_with_one_or_identical_clients_matches_boosting(classes: int, mo
     ).raise_if_failed()
     assert alone.params is not None
     model = learner.trees(alone.params)
-    pooled = GradientBoosting(rounds=4, **SMALL, **more).train(x, y, bins=model.bins)
+    pooled = GradientBoosting(rounds=4, validation_fraction=0.0, **SMALL, **more).train(x, y, bins=model.bins)
     np.testing.assert_allclose(model.scores(x), pooled.scores(x), atol=1e-5 * np.ptp(y), rtol=0)
     same = hs.data.from_parties(dict.fromkeys("abc", (x, y)), test=0.0)
     together = train_gbdt(same, learner=learner, bagging=True, rounds=1).raise_if_failed().params
     assert together is not None
     both = learner.trees(together)
     assert len(both.trees) == 3 * len(both.start)
-    apart = GradientBoosting(rounds=1, **SMALL, **more).train(x, y, bins=both.bins)
+    apart = GradientBoosting(rounds=1, validation_fraction=0.0, **SMALL, **more).train(x, y, bins=both.bins)
     np.testing.assert_allclose(both.scores(x), apart.scores(x), atol=1e-5 * np.ptp(y), rtol=0)
 
 
@@ -259,7 +262,11 @@ def test_no_secure_aggregation_claim_for_local_trees() -> None:
 def test_bagging_and_cyclic_pass_protocol_conformance(how: str) -> None:
     data = pooled_data(2).partition(hs.data.IID(), parties=3)
     settings: Any = {"rounds": 5 if how == "cyclic" else 2, how: True, "evaluation": QUIET}
-    plan = hs.Plan(FederatedGBDT(**settings), BoostedTrees(**SMALL, subsample=0.8, colsample_bynode=0.7), SECURE)
+    plan = hs.Plan(
+        FederatedGBDT(**settings),
+        BoostedTrees(**SMALL, subsample=0.8, colsample_bynode=0.7),
+        SECURE,
+    )
     laws.resumes_identically(plan, data)
     laws.survives_state_loss(plan, data)
 

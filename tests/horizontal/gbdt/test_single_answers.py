@@ -11,7 +11,7 @@ from hansa.simulation import Crash, FaultPlan
 
 X = np.random.default_rng(0).normal(size=(150, 3))
 DATA = hs.data.arrays(X, X[:, 0] + X[:, 1] ** 2).partition(hs.data.IID(), parties=3)
-PROTOCOL = hs.FederatedGBDT(rounds=2, evaluation=hs.Evaluation(parties=0))
+PROTOCOL = hs.FederatedGBDT(rounds=2, propose_trees=False, evaluation=hs.Evaluation(parties=0))
 LEARNER = BoostedTrees("squared_error", max_depth=2)
 
 
