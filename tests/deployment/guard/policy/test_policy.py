@@ -286,7 +286,7 @@ def test_allowed_party_may_host_server() -> None:
 @pytest.mark.parametrize(
     ("settings", "parties", "fewest"),
     [
-        ({"cohort": 4}, 4, 2),
+        ({"cohort": 4, "quorum": 0.5}, 4, 2),
         ({"cohort": 4, "quorum": 1.0}, 4, 4),
         ({"cohort": 4, "quorum": 0.51}, 4, 3),
         ({"cohort": 4, "quorum": 1e-9}, 4, 1),

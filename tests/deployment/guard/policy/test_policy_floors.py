@@ -74,7 +74,7 @@ def test_min_key_level_ignores_plans_without_keys():
 
 
 def test_min_quorum():
-    assert "does not allow a quorum of 0.5" in judge(fedavg(), min_quorum=0.8)
+    assert "does not allow a quorum of 0.66" in judge(fedavg(), min_quorum=0.8)
     assert "variable number of clients" in judge(fedavg(quorum=1.0, sampling=Poisson()), min_quorum=0.8)
     assert not judge(fedavg(quorum=0.8), min_quorum=0.8)
     for quorums in ({"quorum": 1.0}, {"edge_quorum": 1.0}):

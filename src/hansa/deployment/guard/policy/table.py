@@ -147,7 +147,7 @@ class Policy:
             Weights, a split or a threshold can set people apart too. So a plan's ``weight``, ``exposure``, ``event``,
             ``threshold`` and ``split_by``, and a ``test`` or ``seed`` other than the default, count as definitions, and
             must leave an effective sample size of ``min_rows`` people. They replace the binding's. A plan without
-            ``defaults = "0.8"`` only fills in options that the binding lacks. A node takes such a plan's target,
+            ``[preparation]`` only fills in options that the binding lacks. A node takes such a plan's target,
             weights, outcome and ``split_by`` only under manual approval or with ``"any"``, and never with ``"none"`` or
             ``disclosure.columns``.
 
