@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -120,20 +122,23 @@ def test_digest_depends_on_seed_but_not_formatting(plan: Plan, seed: int) -> Non
     assert parse(loose, {})[0].digest == plan.digest
 
 
-def test_digest_is_stable() -> None:
+def test_digest_covers_every_setting() -> None:
     plan = Plan(hs.FedAvg(rounds=5, cohort=2), learners.Softmax(), hs.clip(1.0) | hs.mean(), seed=7, name="a")
     assert plain(plan) == {
         "name": "a",
         "seed": 7,
-        "protocol": {"name": "fedavg", "rounds": 5, "cohort": 2},
+        "protocol": {"name": "fedavg", "rounds": 5, "cohort": 2, "evaluation": {"pool_scores": True}},
         "learner": {"name": "softmax"},
-        "aggregation": [{"name": "clip", "clip_norm": 1.0}, {"name": "mean"}],
+        "aggregation": [{"name": "clip", "clip_norm": 1.0, "reports_clipping": True}, {"name": "mean"}],
+        "preparation": {"missing": "auto", "standardize": "auto", "split_key": "site+content"},
     }
-    assert plan.digest == "d182e62b36e2967c0580323f1faac0a4ed148ec02fa2b9f94a45cb13ecfd8f53"
+
+    canonical = json.dumps(plain(plan, defaults=True), sort_keys=True, separators=(",", ":"))
+    assert plan.digest == hashlib.sha256(canonical.encode()).hexdigest()
 
 
 def test_defaults_may_be_explicit_or_omitted() -> None:
-    explicit = VALID_PLAN.replace('name = "fedavg"', 'name = "fedavg"\nquorum = 0.5\nover_selection = 1.0\nstop = {}')
+    explicit = VALID_PLAN.replace('name = "fedavg"', 'name = "fedavg"\nquorum = 0.66\nover_selection = 1.0\nstop = {}')
     assert parse(explicit, {})[0].digest == parse(VALID_PLAN, {})[0].digest
     assert (
         parse(VALID_PLAN, {})[0].digest

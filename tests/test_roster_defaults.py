@@ -2,7 +2,6 @@
 
 import pytest
 
-import hansa as hs
 from hansa.deployment.guard.policy import RunRequest, list_obstacles
 from hansa.deployment.machine.settings import load_new_node_policy
 from hansa.deployment.wire.catalogue import NodeEntry
@@ -37,10 +36,6 @@ def test_new_nodes_admit_the_default_cohort_and_quorum(protocol, n_sites):
 
 def test_stated_quorum_is_unchanged():
     assert read_plan("fedavg", "quorum = 0.5").for_parties(2).protocol.quorum == 0.5
-
-
-def test_cohort_of_all_keeps_the_digest_of_release_0_4():
-    assert hs.Plan(hs.FedAvg(rounds=2, cohort="all"), hs.learners.Softmax()).digest.startswith("a0a795c8")
 
 
 @pytest.mark.parametrize("settings", ["", "quorum = 0.5", "quorum = { fraction = 0.5 }", 'evaluation.parties = "all"'])

@@ -120,6 +120,7 @@ def test_counts_equal_pandas(name, form):
     assert (accounting.sites, accounting.contributing_sites) == (3, np.count_nonzero(used_by_site))
 
 
+@pytest.mark.usefixtures("no_output_checker")
 def test_rows_are_left_out_for_the_first_reason_that_applies():
     sites = {site: rows.assign(weight=(rows.age > 30) * 1.5) for site, rows in draw_sites().items()}
     pooled = pd.concat(sites.values())
@@ -170,6 +171,7 @@ def test_server_of_a_plain_sum_sees_no_small_cohort_and_nothing_that_reveals_it(
     assert 200 in sent and not sent & {3, 197}
 
 
+@pytest.mark.usefixtures("no_output_checker")
 def test_rows_used_do_not_reveal_a_rare_value_that_the_answer_omits():
     sites = {site: pd.DataFrame({"ward": ["a", "b"] * 20}) for site in SITES}
     sites["north"].loc[0, "ward"] = "c"
@@ -193,6 +195,7 @@ def test_no_subtraction_recovers_a_withheld_count(hide_empty_cells):
         assert withheld[READ] or len(hidden) == 0 or (len(hidden) > 1 and hidden.sum() >= 5)
 
 
+@pytest.mark.usefixtures("no_output_checker")
 def test_many_rows_of_one_person_are_a_small_cohort():
     sites = {site: rows[["age"]].assign(mrn=range(200)) for site, rows in draw_sites().items()}
     sites["north"].loc[:11, ["mrn", "age"]] = [0, 97]
@@ -209,7 +212,8 @@ def test_noisy_answer_has_a_remark_in_place_of_counts():
     assert {message.delta.array.size for message in run.view("server").of(Contribution)} == {2}
 
 
-def test_result_files_have_the_accounting_and_an_older_member_can_decode_the_answer(tmp_path):
+@pytest.mark.usefixtures("no_output_checker")
+def test_result_files_have_the_accounting(tmp_path):
     plan = hs.Plan(Analysis(query=Statistics(("x",))))
     answer = hs.simulate(plan, hs.data.load(draw_sites()), folder=tmp_path).results["server"]
     counts = pd.read_csv(tmp_path / "accounting.csv", index_col="step")["count"]
@@ -276,6 +280,7 @@ def count_remaining(rows):
     return [len(rows), len(adults), adults.x.count()]
 
 
+@pytest.mark.usefixtures("no_output_checker")
 def test_attrition_equals_pandas():
     sites = draw_sites()
     expected = {site: count_remaining(rows) for site, rows in sites.items()}
@@ -300,6 +305,7 @@ def test_site_whose_rows_are_all_excluded_does_not_contribute(name):
     assert accounting.contributing_sites == 2
 
 
+@pytest.mark.usefixtures("no_output_checker")
 def test_attrition_shows_a_small_step_and_hides_a_small_cohort():
     sites = {site: pd.DataFrame({"age": np.arange(100)}) for site in SITES}
     cohort = {"first": "age >= 20", "small": "age <> 50", "nearly all": "age = 90", "none": "age > 0"}

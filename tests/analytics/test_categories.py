@@ -182,8 +182,8 @@ def test_frames_with_different_columns_can_be_queried_but_not_trained_on(options
     assert answer["mean"]["size"] == pytest.approx(pd.concat(frames.values())["size"].mean())
     with pytest.raises(DataError, match="bmi"):
         ask(Statistics(("bmi",)), data)
-    with pytest.raises(DataError, match="differ in columns: bmi"):
-        hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), hs.learners.Softmax()), data)
+    with pytest.raises(DataError, match="site 'west' does not fit: its table has the column 'bmi'"):
+        hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), hs.learners.Softmax(), target="died"), data)
 
 
 @pytest.mark.parametrize("word", ["none", "None", "unknown"])

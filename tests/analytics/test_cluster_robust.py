@@ -83,6 +83,7 @@ def test_nodes_cluster_by_an_identifier_with_thousands_of_values():
     ],
     ids=str,
 )
+@pytest.mark.usefixtures("no_output_checker")
 def test_doubtful_errors_have_a_warning(settings, warning):
     answer = ask(Regression(formula="logistic ~ treated + dose", family="logistic", **settings), VISITS, person="mrn")
     assert warning in " ".join(answer.sentences)

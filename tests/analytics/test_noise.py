@@ -254,7 +254,9 @@ def test_histogram_withholds_counts_that_are_mostly_noise() -> None:
     answer = simulate(analytics.Histogram("age", (*range(20), 60)), record_level_dp=RecordLevelDP(1.0))
     table = get_uncertainty(answer)
     assert answer.names == ["count", "standard_error", "ci_lower", "ci_upper"] and DOMINATED in answer.sentences
-    assert table.standard_error["from 60"] == pytest.approx(np.sqrt(3) * RecordLevelDP(1.0).deviation(1, 2))
+    assert table.standard_error["from 60"] == pytest.approx(
+        np.sqrt(3) * RecordLevelDP(1.0).leave_share(0.0).deviation(1, 2)
+    )
     assert table.estimate[:20].count() < 6 and not (table < 0).any().any()
 
 
@@ -273,7 +275,9 @@ def test_range_gives_a_median_that_the_search_must_withhold() -> None:
 def test_attrition_adds_up_the_noise_of_its_steps() -> None:
     cohort = {"older": "age >= 50", "first ward": "ward = 0"}
     answer = simulate(analytics.Attrition(by_site=True), cohort=cohort, record_level_dp=RecordLevelDP(10.0))
-    errors = get_uncertainty(answer).standard_error / (np.sqrt(3) * RecordLevelDP(10.0).deviation(1, 2))
+    errors = get_uncertainty(answer).standard_error / (
+        np.sqrt(3) * RecordLevelDP(10.0).leave_share(0.0).deviation(1, 2)
+    )
     assert errors[["all records site0", "first ward site0", "all records total"]].tolist() == pytest.approx(
         [np.sqrt(3), 1, 3]
     )

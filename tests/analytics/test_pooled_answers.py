@@ -105,6 +105,7 @@ def test_weight_equals_duplicated_rows(query):
     np.testing.assert_allclose(weighted.values, repeated.values, rtol=1e-9)
 
 
+@pytest.mark.usefixtures("no_output_checker")
 def test_suppression_counts_rows_and_not_weights():
     frame = FRAME.assign(x=np.arange(ROWS), w=np.where(np.arange(ROWS) < 3, 1000, 1e-9))
     answer = ask(Histogram("x", (3, 20)), frame, {"weight": "w"}, SECURE, min_rows=5)
@@ -132,6 +133,7 @@ def test_frequency_table_equals_value_counts(column):
     assert round(ask(DistinctValues((column,)), options=options)["distinct"][column]) == len(expected)
 
 
+@pytest.mark.usefixtures("no_output_checker")
 def test_rare_category_is_never_named():
     frame = FRAME.assign(ward=["Ada's room"] * 4 + [*FRAME.ward[4:]])
     answer = ask(HeavyHitters("ward"), frame, aggregation=SECURE, min_rows=5)
@@ -164,6 +166,7 @@ def test_large_integers_and_dates_are_exact():
         ask(Histogram("x", ("2024-02-04",)))
 
 
+@pytest.mark.usefixtures("no_output_checker")
 def test_missing_values_are_handled_per_column():
     frame = FRAME.assign(empty=np.nan, ward=[None] * 7 + [*FRAME.ward[7:]])
     assert ask(DataQuality(("ward", "gappy")), frame)["missing"] == {"ward": 7, "gappy": FRAME.gappy.isna().sum()}

@@ -45,7 +45,7 @@ def test_query_rejects_serial_numbers_beside_dates(query, tmp_path):
 
 def test_training_rejects_serial_numbers_beside_dates(tmp_path):
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3), hs.learners.Softmax(), data=write_sites(tmp_path, WITH_SERIALS))
-    with pytest.raises(DataError, match="'admitted' holds dates"):
+    with pytest.raises(DataError, match="'admitted' holds numbers, but that of the other sites holds dates"):
         hs.simulate(plan, progress=False)
 
 

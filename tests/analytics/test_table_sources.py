@@ -62,7 +62,7 @@ def test_target_with_gaps_loads_with_missing_keep():
     assert mean_of("target", data) == pytest.approx(2 / 3)
 
 
-def test_parties_share_the_indices_of_classes():
+def test_parties_with_other_classes_are_asked_by_name():
     parts = {"a": FRAME[FRAME.ill == "yes"], "b": FRAME[FRAME.ill != "yes"]}
     data = hs.data.from_parties(
         {
@@ -72,7 +72,9 @@ def test_parties_share_the_indices_of_classes():
             for name, part in parts.items()
         }
     )
-    assert mean_of("ill", data) == pytest.approx(2 / 3)
+    assert mean_of("ill=yes", data) == pytest.approx((FRAME.ill == "yes").mean())
+    with pytest.raises(DataError, match="number the categories of 'ill' differently"):
+        mean_of("ill", data)
 
 
 def test_shape_does_not_reveal_that_somebody_has_a_rare_value(tmp_path):

@@ -20,6 +20,10 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*standardize=global", "ignore:t
 H = hs.horizontal
 
 
+SPLIT_AS_LOADED = {"split_key": "none"}
+"""The tests score the rows that the loaded data holds out."""
+
+
 def make_table(seed=0, rows=120):
     rng = np.random.default_rng(seed)
     table = pd.DataFrame({"age": rng.normal(50, 10, rows), "town": rng.choice(["x", "y", "z"], rows)})
@@ -35,7 +39,8 @@ def load(table, **options):
 
 
 def make_plan(rounds=3, **more):
-    return hs.Plan(hs.FedAvg(rounds=rounds, cohort=2), hs.learners.Softmax(optimizer=hs.SGD(0.1)), **more)
+    learner = hs.learners.Softmax(optimizer=hs.SGD(0.1))
+    return hs.Plan(hs.FedAvg(rounds=rounds, cohort=2), learner, preparation=SPLIT_AS_LOADED, **more)
 
 
 def run_command(capsys, *words):
@@ -56,9 +61,10 @@ PERSONALIZED = [H.Ditto, H.IFCA, H.APFL, H.FedPer, H.FedRep, H.LGFedAvg, H.FedBA
 @pytest.mark.parametrize("kind", [*PERSONALIZED, hs.decentralized.DecentralizedSGD])
 def test_party_selects_its_personalized_model(kind, tmp_path, capsys):
     table, learner = make_table(), hs.learners.MLP(hidden=(4,))
-    data = load(table, standardize="global")
+    data = load(table)
     protocol = kind(rounds=2, cohort=2) if kind in PERSONALIZED else kind(rounds=2)
-    run = hs.simulate(hs.Plan(protocol, learner), data, folder=tmp_path / "run").raise_if_failed()
+    plan = hs.Plan(protocol, learner, preparation=SPLIT_AS_LOADED)
+    run = hs.simulate(plan, data, folder=tmp_path / "run").raise_if_failed()
     saved, train = hs.read_run(run.folder), data.shard(1).train
     own = run.personal("b", train)
     assert saved.personal("b").equals(own) and run.artifact(party="b").params.equals(own)
@@ -111,8 +117,15 @@ def test_parties_loaded_separately_share_one_preprocessor():
     for table in tables.values():
         table.loc[0, "age"] = np.nan
     data = hs.data.from_parties({n: hs.data.load(t, target="ill", missing="mean") for n, t in tables.items()})
+    training_ages = np.concatenate([data.shard(index).train.x[:, 0] for index in range(2)])
     features = hs.simulate(make_plan(), data).artifact().transform(tables["a"])
-    assert features[0, 0] == pytest.approx(pd.concat(tables.values()).age.mean(), abs=0.05)
+    assert features[0, 0] == pytest.approx(0, abs=1e-6)  # the pooled mean, standardized
+
+    # The slope between two rows gives the scale, and with it the mean that stands for the gap.
+    ages = tables["a"].age.to_numpy()
+    std = (ages[2] - ages[1]) / (features[2, 0] - features[1, 0])
+    assert ages[1] - std * features[1, 0] == pytest.approx(np.nanmean(training_ages), abs=0.05)
+
     frames = hs.data.from_parties({n: (t[["age", "dose"]][1:], t.ill[1:]) for n, t in tables.items()})
     assert hs.simulate(make_plan(), frames).artifact().transform(tables["a"][1:]).shape == (119, 2)
 

@@ -225,9 +225,9 @@ def test_consensus_rate_is_printed_before_first_round(capfd: pytest.CaptureFixtu
 def test_explain_shows_deadline_quorum_and_traffic(capfd: pytest.CaptureFixture[str]) -> None:
     text = ran(capfd, "explain", "-v", str(VALID_PLAN))
     assert "timeout: 600 s" in text
-    assert "4 clients per round, quorum 2; below the quorum the run fails" in text
+    assert "4 clients per round, quorum 3; below the quorum the run fails" in text
     assert "at least 0.2 kB of Contribution" in text, "four times fifteen float32"
-    assert "quorum = 0.5" in text, "defaults are shown too"
+    assert "quorum = 0.66" in text, "defaults are shown too"
     output = json.loads(ran(capfd, "explain", str(VALID_PLAN), "--json"))
     assert output["settings"]["deadline"] == 600.0 and output["model_bytes"] == 60
     edges = VALID_PLAN.read_text().replace('"fedavg"', '"hierarchical"').replace("cohort = 4", "cohort = 2\nedges = 2")

@@ -24,7 +24,7 @@ from hansa.config.stated import is_stated
 from hansa.core import stated_settings
 from hansa.plan import parse, to_toml
 from hansa.plan.defaults.filling import names_component
-from hansa.plan.defaults.setting_paths import get_setting, has_setting
+from hansa.plan.defaults.setting_paths import has_setting
 from hansa.plan.defaults.table import DEFAULTS
 from hansa.plan.parsing import parse_file
 from hansa.privacy import PrivacyBudget
@@ -92,6 +92,10 @@ PLANS = [
     tables("split_learning"),
     tables("psi", None, {"split": {"test": 0.2}}),
 ]
+
+
+def get_setting(component, keys):
+    return functools.reduce(getattr, keys, component)
 
 
 def find_field(component, keys):

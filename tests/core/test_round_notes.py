@@ -34,7 +34,7 @@ def test_note_survives_a_simulation_its_folder_and_a_resumption(tmp_path, monkey
     plan = hs.Plan(hs.FedAvg(rounds=1), hs.learners.Softmax())
     run = hs.simulate(plan, iris(), folder=tmp_path / "run")
     stored, _ = read_lines((run.folder / "metrics.jsonl").read_bytes().splitlines())
-    resumed = hs.simulate(replace(plan, protocol=hs.FedAvg(rounds=2)), iris(), folder=run.folder, resume=True)
+    resumed = hs.simulate(hs.Plan(hs.FedAvg(rounds=2), hs.learners.Softmax()), iris(), folder=run.folder, resume=True)
 
     for history in (run.history, stored, resumed.history):
         assert history[0].notes == (NOTE,)

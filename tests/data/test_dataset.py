@@ -122,5 +122,5 @@ def test_invalid_arrays_are_rejected(x: Any, y: Any, options: dict[str, Any], me
 def test_all_lists_exactly_the_public_names() -> None:
     modules = {path.stem for path in Path(d.__file__).parent.glob("[a-z]*")} - {"skew"}
     visible = {name for name in dir(d) if not name.startswith("_")} - modules - {"annotations"}
-    assert set(d.__all__) == visible | {"Code"}  # a former name, which dir() hides
+    assert set(d.__all__) == visible
     assert len(set(d.__all__)) == len(d.__all__)

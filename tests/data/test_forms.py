@@ -65,7 +65,7 @@ def test_dropped_columns_and_ids_are_hidden(frame):
 
 @pytest.mark.parametrize("how", WAYS)
 def test_training_needs_a_target(frame, how):
-    with pytest.raises(DataError, match="needs target="):
+    with pytest.raises(DataError, match="training needs a target"):
         hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), hs.learners.Softmax()), partition(frame, how))
 
 

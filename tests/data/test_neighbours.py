@@ -333,7 +333,8 @@ def test_one_client_changes_no_other_clients_examples(tmp_path, standardize, com
             data = hs.data.from_parties({site: hs.data.load(write_csv(tmp_path, own), **options) for site, own in sites.items() if own})  # fmt: skip
         require_stable_preprocessing(CLIENT_DP, data)
         split = prepare_data(CLIENT_DP, data)
-        assert split.sizes.tolist() == data.sizes.tolist()
+        for index, site in enumerate(split.names):
+            assert len(split.shard(index).train) + len(split.shard(index).test) == [row[5] for row in rows].count(site)
         return [split.shard(list(split.names).index(site)).train.x.tolist() for site in "ns"]
 
     rows = make_rows()

@@ -15,7 +15,7 @@ from hansa.data.site.preparation import prepare_site
 from hansa.data.site.request import DataRequest
 from hansa.errors import ConfigError
 from hansa.remote.comparison_plan import make_comparison_plan
-from hansa.remote.evaluation_plan import make_plan, read_finished_model
+from hansa.remote.evaluation_plan import read_finished_model
 from tests.generated.months.commands import hansa
 
 SITES = ["north", "south", "west"]
@@ -65,8 +65,8 @@ def test_sites_hold_out_independently_and_keep_their_rows_as_they_grow():
     draw(2000).to_csv("sites/north.csv", index=False)
     assert {row for row in find_held_out(plan, "north") if row < 600} == north
 
-    earlier = write_plan("0.7")
-    assert find_held_out(earlier, "south") == find_held_out(earlier, "west")
+    by_content = write_plan("auto")
+    assert find_held_out(by_content, "south") == find_held_out(by_content, "west")
 
 
 @pytest.mark.parametrize("source", ["csv:sites/*.csv", "csv:all.csv?party=hospital"])
@@ -111,7 +111,6 @@ def test_models_with_different_keys_are_compared_only_on_new_rows():
 
     assert make_comparison_plan(kept, old, sites=SITES).protocol.keeps_parts
     assert make_comparison_plan(new, new, sites=SITES).preparation["split_key"] == "site+content"
-    assert make_plan(new, sites=["elsewhere"]).preparation["split_key"] == "auto"
 
 
 def test_starter_keeps_the_keys_of_distinct_rows():

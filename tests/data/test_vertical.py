@@ -71,8 +71,10 @@ def test_missing_or_invalid_ids_are_rejected(accounts: str, tmp_path: Path) -> N
         hs.data.Columns({"telecom": hs.data.load(accounts, target="calls")})
     (tmp_path / "accounts.csv").write_text(TABLE + ",1970,1\n")
     table = hs.data.load(accounts, ids="name")
-    with pytest.raises(DataError, match=r"the id in .*line 5 is empty"):
+    with pytest.warns(UserWarning, match=r"left out 1 of 4 rows whose id is empty.*line 5"):
         hs.simulate(hs.Plan(hs.vertical.PSI()), {"guest": table, "host": table})
+    with pytest.raises(DataError, match=r"the id in .*line 5 is empty"):
+        hs.simulate(hs.Plan(hs.vertical.PSI(), preparation={"missing": "error"}), {"guest": table, "host": table})
 
 
 def test_missing_keep_preserves_nan(accounts: str, tmp_path: Path) -> None:
@@ -80,7 +82,8 @@ def test_missing_keep_preserves_nan(accounts: str, tmp_path: Path) -> None:
     table = hs.data.load(accounts, ids="name", missing="keep")
     np.testing.assert_array_equal(table.x[3:], [[np.nan, 4], [1990, np.nan]])
     with pytest.raises(DataError, match="choose missing=drop or missing=mean"):  # only a prediction accepts it
-        hs.simulate(hs.Plan(hs.vertical.MPCRegression()), {"guest": table, "host": hs.data.load(accounts, ids="name")})
+        strict = hs.Plan(hs.vertical.MPCRegression(), preparation={"missing": "error"})
+        hs.simulate(strict, {"guest": table, "host": hs.data.load(accounts, ids="name")})
     with pytest.raises(DataError, match="cannot be combined with standardize"):
         hs.data.arrays([[1.0], [2.0]], [0, 1], missing="keep", standardize="global")
     with pytest.raises(DataError, match="'0' is inf"):

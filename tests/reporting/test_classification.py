@@ -97,7 +97,7 @@ def test_counts_leave_a_party_only_when_declared_and_never_under_dp() -> None:
 
 
 def test_report_says_why_there_is_no_curve(tmp_path: Path) -> None:
-    unevaluated = hs.FedAvg(rounds=1, cohort=3, evaluation=hs.horizontal.Evaluation(every=0))
+    unevaluated = hs.FedAvg(rounds=1, cohort=3, evaluation=hs.horizontal.Evaluation(every=0, pool_scores=False))
     hs.simulate(hs.Plan(unevaluated, hs.learners.Softmax()), make_data(2), folder=tmp_path / "a", progress=False)
     assert not read_results(hs.read_run(tmp_path / "a").status) and "pooled_roc_auc" in report(tmp_path / "a")
     regression = hs.data.arrays(np.eye(20), np.linspace(0, 1, 20)).partition(hs.data.IID(), parties=2)

@@ -79,7 +79,7 @@ def test_hyperparameter_does_not_pass_to_a_namesake(build):
     fedprox = hs.Plan(hs.FedProx(rounds=4, cohort=5, mu=0.25), hs.learners.MLP())
     with pytest.warns(UserWarning, match=r"protocol\.mu"):
         plan, _ = build(fedprox, {"protocol": "moon"})
-    assert plan.protocol == hs.MOON(rounds=4, cohort=5)
+    assert plan.protocol == hs.Plan(hs.MOON(rounds=4, cohort=5), hs.learners.MLP()).protocol
 
 
 @pytest.mark.slow

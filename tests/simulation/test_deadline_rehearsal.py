@@ -10,7 +10,12 @@ from hansa.testing import LeastSquares, regression
 
 @pytest.mark.parametrize(
     ("deadline", "expected"),
-    [(90.0, "would miss the deadline of 90 s"), (150.0, "may miss the deadline of 150 s"), (1000.0, ""), (600.0, "")],
+    [
+        (90.0, "would miss the deadline of 90 s"),
+        (150.0, "may miss the deadline of 150 s"),
+        (1000.0, "well within the deadline of 1000 s"),
+        (600.0, ""),
+    ],
 )
 def test_summary_warns_of_a_tight_deadline(monkeypatch, deadline, expected):
     ticks = iter(range(0, 10**18, 100 * 10**9))  # every computation takes 100 s

@@ -149,7 +149,7 @@ def test_levels_are_named_by_the_given_threshold(tmp_path):
 def test_quorum_that_the_hub_raises_is_no_obstacle(tmp_path):
     tables = make_tables()
     del tables["west"]
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Softmax(), target="died")
+    plan = hs.Plan(hs.Ditto(rounds=1, cohort=2), Softmax(), target="died")  # its default quorum is a half
     run = hs.simulate(plan, hs.data.load(tables), node=write_node(tmp_path))
 
     assert "admit" in run.rehearsal[0] and find_line(run, "hub", "quorum")

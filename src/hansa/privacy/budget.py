@@ -82,7 +82,7 @@ class PrivacyBudget(RecordsSettings, Budget):
     for each party that owns data.
 
     >>> import hansa as hs
-    >>> plan = hs.Plan(hs.FedAvg(rounds=20, cohort=50), hs.learners.Softmax(), privacy=PrivacyBudget(epsilon=3))
+    >>> plan = hs.Plan(hs.FedAvg(rounds=20, cohort=50), hs.learners.Softmax(), privacy=PrivacyBudget(3, unit="client"))
     >>> [type(stage).__name__ for stage in hs.aggregation.stages(plan.aggregation)]
     ['AdaptiveClip', 'Skellam', 'SecureSum']
 

@@ -69,10 +69,6 @@ def make_comparison_plan(
     )
 
     preparation = _merge_preparations(plan.preparation, other_plan.preparation)
-    if held_out_sites and model.training is not None and has_site_keys(model.training):
-        # make_plan drops this setting if no invited site trained the first model, but one may have trained the second.
-        preparation["split_key"] = SITE_AND_CONTENT
-
     features = dict.fromkeys([*plan.features, *other_plan.features])
     return replace(
         plan,

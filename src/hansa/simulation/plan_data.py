@@ -307,7 +307,17 @@ def prepare_sites(plan: Plan, data: FederatedData, min_rows: int | None = None) 
         plan: the plan.
         data: the parties' data. It is read again unless it was prepared in the same way.
         min_rows: the number of people who must hold a level for a site to name it; None keeps the data's.
+
+    Raises:
+        DataError: the data was loaded with a study, which reading it again for this plan would lose.
     """
+    # A study with options is that of a plan for which the data has been prepared, and not the user's own.
+    if data.origin.study and not data.origin.study.options and not plan.study:
+        raise DataError(
+            "the data was loaded with a study, but the plan has none; give the plan the same study cohort and variables,"
+            " or load the data without study="
+        )
+
     plan, data = complete_setup(plan, data)
     origin = data.origin
     if not can_rehearse(plan, origin.addresses) or list(origin.addresses) != list(data.names):

@@ -100,6 +100,7 @@ def test_weights_multiply_those_of_the_source():
     assert answer.accounting.rows_used == len(rows)
 
 
+@pytest.mark.usefixtures("no_output_checker")
 def test_negative_weights_are_an_error():
     with pytest.raises(HansaError, match="must be finite and non-negative"):
         ask(Statistics(("age",), weights="centred"), variables={"centred": "age - 60"})

@@ -32,6 +32,10 @@ def test_gradient_descent_on_an_unscaled_column_warns(recwarn):
     frame = pd.DataFrame({"yen": np.linspace(1e6, 2e6, 40), "y": [0, 1] * 20})
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax())
     hs.simulate(plan, hs.data.load(frame, target="y", standardize="party").partition(hs.data.IID(), parties=2))
+    unscaled = hs.data.load(frame, target="y").partition(hs.data.IID(), parties=2)
+    hs.simulate(plan, unscaled)
     assert not [warning for warning in recwarn if "yen" in str(warning.message)]
-    with pytest.warns(UserWarning, match=r"'yen'.*defaults"):
-        hs.simulate(plan, hs.data.load(frame, target="y").partition(hs.data.IID(), parties=2))
+
+    declining = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax(), preparation={"standardize": "none"})
+    with pytest.warns(UserWarning, match=r"'yen'.*codebook"):
+        hs.simulate(declining, unscaled)

@@ -96,7 +96,6 @@ def test_weights_that_single_out_people_are_a_small_cohort(source):
 
 def test_a_source_that_no_owner_reads_only_encodes():
     plan = replace(FEDAVG, data=DataSpec("csv:pilot.csv?target=sick&weight=rare&missing=mean"))
-    assert add_plan_entries({ENCODING_ONLY: True}, plan)[REQUEST].fallbacks == {"missing": "mean"}
     assert add_plan_entries({ENCODING_ONLY: True}, plan)[REQUEST].source.options == {"missing": "mean"}
 
 

@@ -122,7 +122,7 @@ def test_model_takes_gaps_if_one_site_keeps_them(tables):
     plan = parse_plan(f'data = {{ source = "csv:", sites = {{ {sites} }} }}')
     hs.simulate(plan, folder="run", progress=False).raise_if_failed()
 
-    assert None not in hs.read_run("run").predict("west.csv").values
+    assert None not in hs.read_run("run").predict("west.csv")
 
 
 @pytest.mark.slow

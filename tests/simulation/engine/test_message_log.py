@@ -29,7 +29,14 @@ def test_traffic_counts_frame_bytes() -> None:
     for kind, traffic in run.traffic.items():
         frames = [encode(m) for m in messages if type(m).__name__ == kind]
         assert traffic == Traffic(len(frames), sum(map(len, frames))), kind
-    assert set(run.traffic) == {"TrainTask", "Contribution", "EvaluateTask", "SiteEvaluation"}
+    assert set(run.traffic) == {
+        "MomentsTask",
+        "SiteMoments",
+        "TrainTask",
+        "Contribution",
+        "EvaluateTask",
+        "SiteEvaluation",
+    }
     assert total(run.traffic.values()).messages == len(messages)
     assert len(run.log.entries) == len(messages) + len(run.history)
 
@@ -37,7 +44,11 @@ def test_traffic_counts_frame_bytes() -> None:
 def test_view_holds_exactly_the_received_messages() -> None:
     run = hs.simulate(PLAN, federation(), seed=1, record=("server", "client-3"))
     tasks = run.view("client-3").of(TrainTask)
-    assert tasks and {type(m).__name__ for _, m in run.view("client-3").messages} <= {"TrainTask", "EvaluateTask"}
+    assert tasks and {type(m).__name__ for _, m in run.view("client-3").messages} <= {
+        "MomentsTask",
+        "TrainTask",
+        "EvaluateTask",
+    }
     assert {sender for sender, _ in run.view("client-3").messages} == {"server"}
     assert len(run.view("server").of(Contribution)) == 6 * 5
     for message in run.view("server").of(Contribution):

@@ -68,6 +68,8 @@ def exports(tmp_path):
 
 
 def make_plan(**settings):
+    # A key of the content would differ between a prepared table and its export, and so hold out other rows.
+    settings = {"preparation": {"split_key": "none"}, **settings}
     return hs.Plan(hs.FedAvg(rounds=2, cohort=3), hs.learners.Softmax(), **settings)
 
 
@@ -84,10 +86,7 @@ def train(plan, data=None):
 def test_every_way_to_the_data_trains_the_model_of_the_prepared_table(way, exports, tmp_path):
     prepared = {site: prepare(frame) for site, frame in exports.items()}
     options = {"target": "disease", "codebook": CODEBOOK}
-    if way in ("sites", "parties"):
-        expected = hs.data.from_parties({site: hs.data.load(frame, **options) for site, frame in prepared.items()})
-    else:
-        expected = by_file(hs.data.load(prepared, **options))
+    expected = by_file(hs.data.load(prepared, **options))
 
     plan = make_plan(**STUDY)
     if way == "pattern":
@@ -174,6 +173,8 @@ def test_query_reads_the_cohort_of_data_that_was_loaded_for_training(exports):
     analysis = Analysis(query=Statistics(columns=("stay",)))
     with pytest.raises(DataError, match="same study cohort"):
         train(hs.Plan(analysis), data)
+    with pytest.raises(DataError, match="same study cohort"):
+        train(make_plan(), data)
 
     answer = train(hs.Plan(analysis, cohort=STUDY["cohort"], variables=STUDY["variables"]), data).results["server"]
     pooled = pd.concat(map(prepare, exports.values()))
