@@ -170,7 +170,7 @@ def test_boosting_does_not_train_on_held_out_clients() -> None:
 
 
 def test_sums_of_a_single_run_are_saved_apart_from_its_metrics(tmp_path: Path) -> None:
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3), SOFTMAX)
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3), SOFTMAX, preparation={"split_key": "none"})
     run = hs.simulate(plan, load(), folder=tmp_path / "run").raise_if_failed()
     assert not any(":" in name for name in run.metrics)
 

@@ -221,7 +221,7 @@ def test_result_files_have_the_accounting(tmp_path):
 
     forms = wrap_message(answer, plan.protocol.roles(plan.learner, plan.aggregation)["server"]).answer
     assert json.loads(forms["json"])["accounting"]["contributing_sites"] == 2
-    assert "accounting" not in fields_of(b64decode(forms["frame"]))
+    assert fields_of(b64decode(forms["frame"]))["accounting"]["contributing_sites"] == 2
 
 
 def draw_coded_sites():

@@ -139,9 +139,7 @@ def test_sums_that_determine_rows_are_not_sent() -> None:
     run = hs.simulate(plan(query, deadline=5.0), data, record=("server",))
     assert run.status == "failed" and "small cell" in run.cause
     *_, moments = run.view("server").of(Contribution)
-    assert (
-        np.count_nonzero(moments.delta.array) == 3
-    )  # the flags for withheld sums and implied counts, and the roll call
+    assert np.count_nonzero(moments.delta.array) == 2  # the flag for withheld sums, and the roll call
 
 
 def test_views_contain_only_sums_and_public_state() -> None:

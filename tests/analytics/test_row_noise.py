@@ -219,7 +219,7 @@ def test_statement_claims_no_norm_bound_for_exact_secure_sums() -> None:
 
 def test_cross_row_preprocessing_does_not_reach_a_query() -> None:
     data = hs.data.arrays(X, np.zeros(len(X), int), features=["age", "dose", "ward", "time"], standardize="party")
-    plan = hs.Plan(Analysis(query=Histogram("age", (0.0,)), record_level_dp=NOISE))
+    plan = hs.Plan(Analysis(query=Histogram("age", (0.0,)), record_level_dp=NOISE, min_rows=1))
     run = hs.simulate(plan, data.partition(hs.data.IID(), parties=2)).raise_if_failed()
     assert run.results["server"]["count"]["from 0"] > 0.75 * len(X)  # standardized, half would be negative
 

@@ -72,7 +72,7 @@ def test_parties_with_other_classes_are_asked_by_name():
             for name, part in parts.items()
         }
     )
-    assert mean_of("ill=yes", data) == pytest.approx((FRAME.ill == "yes").mean())
+    assert mean_of("ill=yes", data) == pytest.approx((FRAME.ill.dropna() == "yes").mean())
     with pytest.raises(DataError, match="number the categories of 'ill' differently"):
         mean_of("ill", data)
 

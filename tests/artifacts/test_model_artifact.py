@@ -116,15 +116,14 @@ def test_parties_loaded_separately_share_one_preprocessor():
     tables = {"a": make_table(1).drop(columns="site"), "b": make_table(2, 60).drop(columns="site")}
     for table in tables.values():
         table.loc[0, "age"] = np.nan
-    data = hs.data.from_parties({n: hs.data.load(t, target="ill", missing="mean") for n, t in tables.items()})
-    training_ages = np.concatenate([data.shard(index).train.x[:, 0] for index in range(2)])
+    data = hs.data.from_parties({n: hs.data.load(t, target="ill", missing="mean") for n, t in tables.items()}, test=0.0)
     features = hs.simulate(make_plan(), data).artifact().transform(tables["a"])
     assert features[0, 0] == pytest.approx(0, abs=1e-6)  # the pooled mean, standardized
 
     # The slope between two rows gives the scale, and with it the mean that stands for the gap.
     ages = tables["a"].age.to_numpy()
     std = (ages[2] - ages[1]) / (features[2, 0] - features[1, 0])
-    assert ages[1] - std * features[1, 0] == pytest.approx(np.nanmean(training_ages), abs=0.05)
+    assert ages[1] - std * features[1, 0] == pytest.approx(pd.concat(tables.values()).age.mean(), abs=0.05)
 
     frames = hs.data.from_parties({n: (t[["age", "dose"]][1:], t.ill[1:]) for n, t in tables.items()})
     assert hs.simulate(make_plan(), frames).artifact().transform(tables["a"][1:]).shape == (119, 2)

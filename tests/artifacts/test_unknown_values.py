@@ -70,8 +70,8 @@ def test_empty_cells_that_training_had_are_known(tmp_path):
 
 
 def test_number_without_a_fill_costs_only_its_row(tmp_path, capsys):
-    data = load(tmp_path, TRAIN.assign(age=TRAIN.age - 50), missing="error")
-    run = hs.simulate(LINEAR, data, folder=tmp_path / "run")
+    plan = hs.Plan(LINEAR.protocol, LINEAR.learner, preparation={"missing": "error", "standardize": "none"})
+    run = hs.simulate(plan, load(tmp_path, TRAIN.assign(age=TRAIN.age - 50)), folder=tmp_path / "run")
     NEW.iloc[[0, 3]].to_csv(tmp_path / "new.csv", index=False)
     assert run.predict(tmp_path / "new.csv") == ["yes", None]
     with pytest.raises(DataError, match="'age'"):

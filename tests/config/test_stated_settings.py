@@ -46,6 +46,7 @@ def tables(protocol, learner=None, settings=None, **others):
 
 
 PLANS = [
+    tables("boosting", "boosted_trees", **SECURE, target="cost", preparation={"task": "regression"}),
     *(tables("fedavg", learner, **BY_TIME) for learner in ("softmax", "linear", "mlp")),
     *(tables("fedavg", learner, **PRIVATE) for learner in ("softmax", "linear", "mlp")),
     *(tables(protocol, "softmax", **TABLE) for protocol in (*FEDAVG_VARIANTS, *GOSSIP, "pfedme")),
@@ -302,4 +303,4 @@ def test_threads_that_create_the_first_instances_of_a_class_adapt_it_once(monkey
         components = list(pool.map(Component, [0.2, 0.3]))
 
     for component in components:
-        assert stated_settings.get_stated_names(dataclasses.replace(component, max_depth=4)) == ("rate", "max_depth")
+        assert stated_settings.get_stated_names(dataclasses.replace(component, depth=4)) == ("rate", "depth")

@@ -320,6 +320,7 @@ def test_queries_accept_any_split(tmp_path):
     assert hs.simulate(plan, data).status == "completed"
 
 
+@pytest.mark.filterwarnings("ignore:a constant feature")  # one of the sites has a single row
 @pytest.mark.parametrize("standardize", ["none", "party"])
 @pytest.mark.parametrize("combine", ["column", "from_parties"])
 def test_one_client_changes_no_other_clients_examples(tmp_path, standardize, combine):
@@ -330,7 +331,9 @@ def test_one_client_changes_no_other_clients_examples(tmp_path, standardize, com
         else:
             sites = {site: [row for row in rows if row[5] == site] for site in "ens"}
             options = make_options(standardize=standardize)
-            data = hs.data.from_parties({site: hs.data.load(write_csv(tmp_path, own), **options) for site, own in sites.items() if own})  # fmt: skip
+            for site in sites:  # the plan reads each site's file again
+                (tmp_path / site).mkdir(exist_ok=True)
+            data = hs.data.from_parties({site: hs.data.load(write_csv(tmp_path / site, own), **options) for site, own in sites.items() if own})  # fmt: skip
         require_stable_preprocessing(CLIENT_DP, data)
         split = prepare_data(CLIENT_DP, data)
         for index, site in enumerate(split.names):

@@ -125,6 +125,14 @@ def test_environment_has_no_user_or_host_data() -> None:
         assert secret not in content
 
 
+@pytest.fixture(autouse=True, scope="module")
+def opaque_snapshots():
+    """Let any bytes stand for a snapshot, whose content is no concern of a run folder."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("hansa.artifacts.checkpoint_file.upgrade_snapshot", lambda content: content)
+        yield
+
+
 def load_checkpoint(folder: RunFolder) -> tuple[bytes, list[RoundRecord]]:
     snapshot, records = folder.checkpoint()
     return bytes(snapshot), records

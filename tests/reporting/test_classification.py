@@ -102,7 +102,7 @@ def test_report_says_why_there_is_no_curve(tmp_path: Path) -> None:
     assert not read_results(hs.read_run(tmp_path / "a").status) and "pooled_roc_auc" in report(tmp_path / "a")
     regression = hs.data.arrays(np.eye(20), np.linspace(0, 1, 20)).partition(hs.data.IID(), parties=2)
     hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Linear()), regression, folder=tmp_path / "b")
-    assert "ROC" not in report(tmp_path / "b")
+    assert not read_results(hs.read_run(tmp_path / "b").status) and "pooled_roc_auc" not in report(tmp_path / "b")
 
 
 @pytest.mark.slow

@@ -217,3 +217,29 @@ assert run.checker.checks_training and "hansa.deployment" not in sys.modules
 print(run.summary())
 """
     assert "would admit" in run_python(tmp_path, "-c", script).stdout
+
+
+def make_numbered_tables(columns=3):
+    rng = np.random.default_rng(0)
+    tables = {site: pd.DataFrame(rng.normal(50, 5, (80, columns))).rename(columns=str) for site in ("a", "b", "c")}
+    return {site: table.assign(died=(table["0"] > 50).astype(int)) for site, table in tables.items()}
+
+
+def test_sites_whose_columns_are_only_numbered_train_the_model_of_named_columns():
+    tables = make_numbered_tables()
+    named = {site: table.rename(columns={"0": "x", "1": "y", "2": "z"}) for site, table in tables.items()}
+    plan = make_training(preparation={"split_key": "none"})
+
+    run = hs.simulate(plan, hs.data.load(tables)).raise_if_failed()
+    expected = hs.simulate(plan, hs.data.load(named))
+
+    np.testing.assert_allclose(run.params.flat, expected.params.flat)
+    assert run.predict(tables["a"]) == expected.predict(named["a"])
+
+
+def test_sites_whose_columns_are_only_numbered_need_the_same_ones():
+    tables = make_numbered_tables() | {"c": make_numbered_tables(columns=4)["c"]}
+    data = hs.data.from_parties({site: hs.data.load(table) for site, table in tables.items()})
+
+    with pytest.raises(hs.errors.DataError, match="'a' and 'c' have other columns"):
+        hs.simulate(make_training(), data)

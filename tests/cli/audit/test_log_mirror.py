@@ -188,6 +188,6 @@ def test_mirror_head_is_timestamped_on_ethereum(tmp_path: Path, capfd: pytest.Ca
         send = ("anchor", str(folder), "--log", str(tmp_path / "copy"), "--key", key, *options)
         assert "5 records: no block yet" in run_cli(capfd, *send)
         chain.mine()
-        output = run_cli(capfd, "check", str(folder / "5.head.ethereum-1"), *options)
+        output = run_cli(capfd, "verify-proof", str(folder / "5.head.ethereum-1"), *options)
         assert "5 records: mined at 1970-01-01 00:16:40 UTC with 0 later blocks" in output
         assert "No such option" in run_cli(capfd, "verify", *options, code=2)

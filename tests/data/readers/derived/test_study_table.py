@@ -68,8 +68,9 @@ def exports(tmp_path):
 
 
 def make_plan(**settings):
-    # A key of the content would differ between a prepared table and its export, and so hold out other rows.
-    settings = {"preparation": {"split_key": "none"}, **settings}
+    # The prepared table is the oracle. A key of the content would hold out other rows of its export, and a recoded
+    # variable that may have gaps would get a further level.
+    settings = {"preparation": {"split_key": "none", "missing": "error"}, **settings}
     return hs.Plan(hs.FedAvg(rounds=2, cohort=3), hs.learners.Softmax(), **settings)
 
 
