@@ -50,7 +50,10 @@ def test_split_learning_counts_weight_two_as_two_rows(y, settings):
     rows, counts = np.tile(np.arange(90), 2), np.tile(COUNTS, 2)
     x, y = np.column_stack([X[rows, :2], np.repeat([-1.0, 1.0], 90)]), y[rows]
     duplicated = np.repeat(np.arange(180), counts)
-    protocol = SplitLearning(epochs=4, batch_size=1000, label_defense="none", test=0.0, **settings)
+    # No row is held out, because the two tables would hold out different ones.
+    protocol = SplitLearning(
+        epochs=4, batch_size=1000, label_defense="none", test=0.0, validation_fraction=0.0, **settings
+    )
     actual, expected = (
         train(protocol, split(x, y, weights=counts)),
         train(protocol, split(x[duplicated], y[duplicated])),

@@ -94,7 +94,7 @@ def test_the_summary_has_the_median_norm_before_clipping():
 @pytest.mark.parametrize("noise", [hs.gaussian(5.0), hs.dp_ftrl(5.0, BLT(min_separation=4))])
 def test_the_summarys_noise_is_the_drift_of_a_model_that_hardly_trains(noise):
     learner = hs.learners.Softmax(optimizer=hs.SGD(1e-6))
-    fleet = make_fleet(rounds=4, min_separation=4, metrics_share=0.5)
+    fleet = make_fleet(rounds=4, min_separation=4, metrics_share=0.5, server_optimizer=hs.learners.ServerSGD())
     run = simulate(hs.Plan(fleet, learner, hs.clip(3.0) | helper_sum() | noise), make_devices(16, features=400))
 
     drift_per_round = np.linalg.norm(run.params.flat) / np.sqrt(4)

@@ -40,7 +40,8 @@ def make_protocol(**settings):
 @pytest.mark.slow
 def test_without_noise_it_equals_pandas(frame):
     histograms = {"pm25": (35, 150), "wind": ("N", "S"), "target": ("yes",)}
-    protocol = make_protocol(means={"pm25": (0, 200)}, histograms=histograms, differential_privacy=False)
+    exact = {"differential_privacy": False, "verify_norms": False}  # a proof needs coarser rounding
+    protocol = make_protocol(means={"pm25": (0, 200)}, histograms=histograms, **exact)
     plan = hs.Plan(protocol)
     assert parse(plan.to_toml(), {})[0].digest == plan.digest
 

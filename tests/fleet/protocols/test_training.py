@@ -34,7 +34,8 @@ def test_without_noise_it_equals_fedopt_on_the_same_cohorts(server_optimizer, al
     data = make_devices(12)
     aggregation = hs.clip(0.7) | hs.mean("uniform")
     reference = hs.Plan(algorithm(rounds=5, cohort=4, sampling=RoundRobin(), **settings), LEARNER, aggregation)
-    fleet = make_fleet(rounds=5, min_separation=3, server_optimizer=server_optimizer, differential_privacy=False)
+    exact = {"differential_privacy": False, "verify_norms": False}  # a proof needs coarser rounding
+    fleet = make_fleet(rounds=5, min_separation=3, server_optimizer=server_optimizer, **exact)
 
     expected = simulate(reference, data).params.flat
     laws.equals_oracle(hs.Plan(fleet, LEARNER, aggregation), data, expected, atol=1e-5)
@@ -82,7 +83,7 @@ def test_a_regression_reports_no_accuracy():
 @pytest.mark.parametrize("share", [0.0, 0.5])
 def test_the_noise_on_the_model_is_that_of_the_multiplier(share):
     data = make_devices(4, features=2000)
-    fleet = make_fleet(rounds=1, metrics_share=share)
+    fleet = make_fleet(rounds=1, metrics_share=share, server_optimizer=ServerSGD())
     noised = simulate(hs.Plan(fleet, LEARNER, hs.clip(0.3) | helper_sum() | hs.gaussian(2.0)), data)
     exact = simulate(hs.Plan(replace(fleet, differential_privacy=False), LEARNER, hs.clip(0.3) | helper_sum()), data)
 
@@ -99,7 +100,9 @@ def test_correlated_noise_cancels_over_the_rounds_as_its_matrix_says(server_nois
     rounds = 8
     data = make_devices(16, features=2000)
     still = replace(LEARNER, optimizer=SGD(1e-12))
-    fleet = make_fleet(rounds=rounds, cohort=2, quorum=1.0, min_separation=rounds, metrics_share=0)
+    fleet = make_fleet(
+        rounds=rounds, cohort=2, quorum=1.0, min_separation=rounds, metrics_share=0, server_optimizer=ServerSGD()
+    )
     aggregation = hs.clip(1.0) | helper_sum(server_noise=server_noise) | hs.dp_ftrl(2.0, BLT(rounds))
     run = simulate(hs.Plan(fleet, still, aggregation), data)
 
@@ -259,8 +262,14 @@ def test_a_new_attempt_skips_the_round_that_may_have_been_opened():
 def test_nobody_sees_an_update():
     received = {
         "server": {messages.SignedTask, messages.Tally, messages.MaskedSum, messages.MaskRelease, messages.Published},
-        "gateway": {messages.Publication, messages.DeviceReport, messages.Verdicts, messages.Closing},
-        "helper": {messages.TaskRequest, messages.Arrivals, messages.Selection, messages.ReleaseRequest},
+        "gateway": {
+            messages.Publication,
+            messages.KeyedPublication,
+            messages.DeviceReport,
+            messages.ProofVerdicts,
+            messages.Closing,
+        },
+        "helper": {messages.TaskRequest, messages.ProvenArrivals, messages.Selection, messages.ReleaseRequest},
         "device": {messages.DeviceTask},
     }
     laws.discloses_only(hs.Plan(make_fleet(differential_privacy=False), LEARNER), make_devices(4), received)
@@ -279,7 +288,9 @@ def test_no_schedule_deadlocks_it_or_breaks_the_masks():
     def check_bounded(run):
         assert np.linalg.norm(run.params.flat) <= 3 * 1.001  # each round moves the model by at most the clip norm
 
-    plan = hs.Plan(make_fleet(quorum=0.5, over_selection=1.5, differential_privacy=False), LEARNER)
+    plan = hs.Plan(
+        make_fleet(quorum=0.5, over_selection=1.5, differential_privacy=False, server_optimizer=ServerSGD()), LEARNER
+    )
     laws.never_deadlocks(plan, make_devices(6), errors=(hs.errors.RunError,), right=check_bounded, examples=25)
 
 

@@ -114,8 +114,8 @@ def test_the_field_has_room_for_the_cohort_and_its_noise(cohort):
 
 
 def test_it_recovers_from_crashes():
-    plan = hs.Plan(make_fleet(rounds=2, verify_norms=True), LEARNER)
-    laws.survives_replay(plan, make_devices(4))
+    plan = hs.Plan(make_fleet(rounds=2), LEARNER)
+    laws.survives_replay(plan, make_devices(8))
 
 
 @pytest.mark.parametrize(

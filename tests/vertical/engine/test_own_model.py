@@ -21,6 +21,7 @@ from hansa.vertical import JointPrediction, MPCRegression, VerticalRegression
 from hansa.vertical.engine.aligned_rows import Alignment, fingerprint_ids
 from hansa.vertical.engine.own_rows import OwnRows
 from hansa.vertical.secureboost.own_model import OwnTrees
+from tests.vertical.row_parts import divide_rows
 
 pytestmark = pytest.mark.slow
 
@@ -81,6 +82,9 @@ def predict_alone(run, x, y, n_new):
     alignment = Alignment(
         len(rows), Tensor(rows), state.alignment.order, fingerprint_ids(shard.train.ids), is_test=Tensor(is_test)
     )
+    if state.alignment.is_validation:
+        is_validation = np.isin(rows[~is_test], divide_rows(state.alignment).validation)
+        alignment = alignment.with_validation(is_validation, 0.2)
 
     model = run.plan.protocol.facts().vertical.own_model
     key = public_rng(run.plan.seed, "guest", model.rng_label)
@@ -267,7 +271,8 @@ def test_valuation_trains_alone_on_the_runs_randomized_labels(fits):
 
     first, second = fits
     np.testing.assert_array_equal(first.train.own.y, second.train.own.y)
-    np.testing.assert_array_equal(first.train.y[-80:], run.results["guest"].labels.array)
+    shared_rows = divide_rows(run.results["guest"].own.alignment).training
+    np.testing.assert_array_equal(first.train.own.y[shared_rows], run.results["guest"].labels.array)
     assert np.mean(first.train.own.y[100:] == y[100:]) == pytest.approx(np.e / (np.e + 1), abs=0.05)
 
 

@@ -135,7 +135,8 @@ def test_selection_keeps_or_drops_a_categorical_column_as_a_whole(woe_encode, tm
 
     bins = pd.read_csv(tmp_path / "run" / "result-host.bins.csv")
     assert bins.woe.notna().all() == woe_encode
-    assert bins.query("feature == 'flag'")[["rows", "test_rows"]].sum().tolist() == [480, 120]
+    n_test = hs.simulate(hs.Plan(hs.vertical.PSI(split=hs.vertical.Split())), data).results["host"].is_test.array.sum()
+    assert bins.query("feature == 'flag'")[["rows", "test_rows"]].sum().tolist() == [600 - n_test, n_test]
 
 
 @pytest.mark.slow

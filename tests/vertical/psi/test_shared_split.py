@@ -109,7 +109,7 @@ def test_stratified_order_is_unknown_without_the_guests_ids() -> None:
 def test_seed_changes_the_test_rows_and_zero_is_the_default() -> None:
     by_seed = [list_test_ids(run(PSI(split=Split(seed=seed)), load())) for seed in range(3)]
     assert len({tuple(ids) for ids in by_seed}) == 3
-    assert by_seed[0] == list_test_ids(run(PSI(), load()))
+    assert by_seed[0] == list_test_ids(run(SPLIT_LEARNING, load()))
 
 
 @pytest.mark.slow
@@ -134,7 +134,7 @@ def test_split_by_of_any_party_chooses_the_test_rows(party: str) -> None:
         (PSI(split=Split(folds=3)), {"guest": "time:day"}, "fixes the test rows"),
         (PSI(split=Split(stratify=True)), {"host": "group:family"}, "Split.stratify and split_by"),
         (PSI(split=Split(folds=ROWS + 1)), {}, "Split.folds"),
-        (PSI(split=Split(), min_intersection=90), {"guest": "column:sample"}, "fewer than 90 training rows"),
+        (PSI(split=Split(test=0.05), min_intersection=90), {"guest": "column:sample"}, "fewer than 90 training rows"),
     ],
 )
 def test_impossible_splits_are_rejected(align: PSI, sources: dict[str, Any], message: str) -> None:
@@ -225,7 +225,7 @@ def test_training_takes_the_split_of_its_selection_or_alignment() -> None:
 @pytest.mark.slow
 def test_rows_that_the_selection_saw_are_never_tested() -> None:
     selection = run(FeatureSelection(bins=5, **TOY), load())
-    unseen = list_test_ids(run(PSI(), load()))
+    unseen = list_test_ids(run(PSI(split=Split()), load()))
     assert list_test_ids(run(SPLIT_LEARNING, load(), columns=selection)) == unseen
     with pytest.warns(UserWarning, match="become training rows"):
         larger = run(replace(SPLIT_LEARNING, test=0.5), load(), columns=selection)
