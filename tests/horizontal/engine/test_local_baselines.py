@@ -31,7 +31,7 @@ def run(
 
 def test_baselines_match_direct_computation() -> None:
     outcome = run(
-        PersonalizationBaselines(finetune_lr_scale=0.1, finetune_epochs=2, local_epochs=4), learner=DECAYED_LEARNER
+        PersonalizationBaselines(finetune_lr_scale=0.1, finetune_epochs=2, local_epochs=4, early_stopping=False), learner=DECAYED_LEARNER
     ).raise_if_failed()
     parties, global_params, better = outcome.history[-1].parties, outcome.params, []
     for index, name in enumerate(DATA.names):
@@ -149,7 +149,7 @@ def test_prior_without_predict_is_skipped_with_a_warning() -> None:
 @pytest.mark.parametrize("input_name", ["model", "layers"])
 def test_local_model_begins_with_the_warm_start(input_name):
     earlier = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=4), LEARNER), DATA)
-    evaluation = hs.Evaluation(compare=PersonalizationBaselines(("local",), local_epochs=2))
+    evaluation = hs.Evaluation(compare=PersonalizationBaselines(("local",), local_epochs=2, early_stopping=False))
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2, evaluation=evaluation), LEARNER)
     outcome = hs.simulate(plan, DATA, inputs={input_name: earlier}).raise_if_failed()
 
