@@ -121,7 +121,8 @@ def test_rejects_cross_row_preprocessing(option: str, tmp_path: Path, monkeypatc
     Path("agreed.toml").write_text(
         'dose = { fill = 20.0, mean = 20.0, deviation = 10.0 }\nkind = { categories = ["a", "b"] }'
     )
-    spec = DataSpec(f"csv:t.csv?target=ill&party=place&{option}", hs.data.ByColumn("place"))
+    gaps = "" if "missing" in option else "missing=drop&"  # the default imputes, which would be rejected first
+    spec = DataSpec(f"csv:t.csv?target=ill&party=place&{gaps}{option}", hs.data.ByColumn("place"))
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Softmax(dp_sgd=NEGLIGIBLE_NOISE), data=spec)
     shard = load_data(plan).shard(0)
     remedies = {"standardize=party": "remove it, and give each", "missing=mean": "give every numeric column a fill"}

@@ -289,7 +289,7 @@ def split_and_convert(
         else:
             data = split_for_unit(data, request.dp_unit, secret=secret)
         data = hold_out(data, request.held_out, is_whole=is_whole)
-    return convert_form(data, request.form)
+    return convert_form(data, request.get_form_of(data))
 
 
 def _partition(dataset: Dataset, binding: Binding, request: DataRequest) -> FederatedData:

@@ -12,6 +12,7 @@ from hansa.core.learner import Learner, TreeLearner
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.study import Study
 from hansa.core.table.column_survey import PrivateSetup
+from hansa.data.federated import FederatedData
 from hansa.data.forms import Form, choose_form
 from hansa.data.lazy.choice import reads_lazily
 from hansa.plan import Plan
@@ -41,6 +42,7 @@ class DataRequest:
         allowed_code: the code and the models that those options may load on this machine.
         split: the plan's ``test`` fraction and ``seed``, where they replace the binding's.
         form: the form of :mod:`hansa.data.forms` that the plan reads.
+        standardizes: whether the model scales the features of a table itself.
         with_table: whether the plan's driver also queries the typed table.
         lazy: which data stays lazy if it also has an array form.
         passes_path: whether the learner's own program opens the files, and so needs only the path of a folder.
@@ -66,6 +68,7 @@ class DataRequest:
     allowed_code: tuple[str, ...] = ()
     split: Mapping[str, Any] = field(default_factory=dict)
     form: Form = "features"
+    standardizes: bool = False
     with_table: bool = False
     lazy: Literal["", "all", "unless in memory"] = ""
     passes_path: bool = False
@@ -103,11 +106,20 @@ class DataRequest:
             request = replace(request, site=party)
         return request
 
+    def get_form_of(self, data: FederatedData) -> Form:
+        """Return the form that the plan reads of this data, which may be a table although the plan names none.
+
+        A model that scales its features needs them unrounded, because float32 would erase a column with a large offset.
+        """
+        is_table = "reading" in data.recipe
+        return "float64" if self.form == "features" and self.standardizes and is_table else self.form
+
     @staticmethod
     def _of_plan(plan: Plan) -> DataRequest:
         request = DataRequest(
             study=plan.study,
             form=choose_form(plan),
+            standardizes=plan.protocol.scaling_request.standardizes,
             with_table=trains_and_queries(plan),
             passes_path=reads_lazily(plan) and get_learner_facts(plan.learner).reads == "path",
             dp_unit=plan.dp_unit,

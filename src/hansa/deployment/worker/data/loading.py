@@ -205,5 +205,5 @@ def population(table: Mapping[str, Any]) -> tuple[FederatedData, str]:
         DataError: the data cannot be used; the message is one line.
     """
     site = read_bound_data(read_serialized(table), request=replace(table[REQUEST], dp_unit="")).site
-    federated = signatures.align_to_earlier(convert_form(site.divided, site.request.form), table)
+    federated = signatures.align_to_earlier(convert_form(site.divided, site.request.get_form_of(site.divided)), table)
     return federated, federated.names[site.index] if len(federated) > 1 else ""

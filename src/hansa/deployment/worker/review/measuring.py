@@ -244,7 +244,7 @@ def _measure_for_training(site: PreparedSite, entries: Mapping[str, Any]) -> Mea
 
     shared = describe_shared(site.binding, data, aligned, min_people)
     if shared is not None:
-        shared = structs.replace(shared, is_float64=request.form == "float64")
+        shared = structs.replace(shared, is_float64=request.get_form_of(data) == "float64")
         is_guarded = output_checks.forbids_site_output(entries)
         shared = add_constants(shared, site.binding, data, min_people, is_guarded=is_guarded)
 
