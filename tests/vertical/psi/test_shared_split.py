@@ -227,11 +227,14 @@ def test_rows_that_the_selection_saw_are_never_tested() -> None:
     selection = run(FeatureSelection(bins=5, **TOY), load())
     unseen = list_test_ids(run(PSI(split=Split()), load()))
     assert list_test_ids(run(SPLIT_LEARNING, load(), columns=selection)) == unseen
+    assert "fitted on test rows" in explain(run(replace(SPLIT_LEARNING, test=0.5), load(), columns=selection))
+
+    # A selection that has held out the last rows of the shared order records no split that the training could take over.
+    by_place = run(FeatureSelection(bins=5, align=PSI(split_key="none"), **TOY), load())
     with pytest.warns(UserWarning, match="become training rows"):
-        larger = run(replace(SPLIT_LEARNING, test=0.5), load(), columns=selection)
-    assert list_test_ids(larger) == unseen and "become training rows" in " ".join(
-        record.note for record in larger.history
-    )
+        larger = run(replace(SPLIT_LEARNING, test=0.5), load(), columns=by_place)
+    assert set(list_test_ids(larger)) <= set(list_test_ids(run(PSI(), load())))
+    assert "become training rows" in " ".join(record.note for record in larger.history)
 
     assert "fitted on test rows" in explain(run(SPLIT_LEARNING, load(guest="time:day"), columns=selection))
     on_all_rows = run(FeatureSelection(bins=5, align=PSI(split=Split(test=0.0)), **TOY), load())
