@@ -107,7 +107,7 @@ def check_nodes(expected: Table, breaks: Breaks) -> None:
         if "approvals" in expected:
             with breaks.step("homes/north: its standing approvals"):
                 for approval in expected["approvals"]:
-                    approval["version"].pop("predates_0_5", None)  # a flag for resuming, and no term of the approval
+                    approval.get("version", {}).pop("predates_0_5", None)  # a flag for resuming, not a term
                 require_same(expected["approvals"], ask_json("approvals", "--home", "homes/north"), "approvals")
 
         if "bundled" in expected:
