@@ -102,7 +102,7 @@ def test_every_way_to_the_data_trains_the_model_of_the_prepared_table(way, expor
     else:
         run = train(plan, by_file(hs.data.load(exports, study=plan.study)))
 
-    np.testing.assert_array_equal(run.params.flat, train(make_plan(), expected).params.flat)
+    np.testing.assert_array_equal(run.params.flat, train(make_plan(target="disease"), expected).params.flat)
 
 
 @pytest.mark.slow
