@@ -98,17 +98,17 @@ def test_a_model_keeps_the_features_on_which_it_was_trained(encoder, monkeypatch
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("setting", "is_sent"), [("", True), ("embed_whole = true", True), ("embed_whole = false", False)]
+    ("setting", "is_whole"), [("", True), ("embed_whole = true", True), ("embed_whole = false", False)]
 )
 @pytest.mark.parametrize(("source", "base"), [("folder:sites/*", "eye"), ("text:notes.csv", "ear")])
-def test_the_hub_reads_a_submitted_plan_alike(setting, is_sent, source, base):
+def test_the_hub_reads_a_submitted_plan_alike(setting, is_whole, source, base):
     lines = [setting, 'protocol = "fedavg"', f'data.source = "{source}"']
     lines.append(f'learner = {{ name = "pretrained", base = "hf:{base}" }}')
     Path("plan.toml").write_text("\n".join(lines))
 
     submitted = read_source(Path("plan.toml"), [], print)
     assert hs.plan.parse(submitted.text, {})[0].digest == submitted.plan.digest
-    assert ("embed_whole" in submitted.text) == is_sent
+    assert hs.plan.parse(submitted.text, {})[0].study.embed_whole == is_whole
 
 
 @pytest.mark.slow

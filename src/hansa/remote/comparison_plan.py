@@ -32,7 +32,7 @@ from hansa.plan.preparation import (
     is_keyed_by_content,
     list_names,
 )
-from hansa.remote.evaluation_plan import FinishedModel, make_plan
+from hansa.remote.evaluation_plan import FinishedModel, has_dropped_incomplete_rows, make_plan
 
 
 def make_comparison_plan(
@@ -267,10 +267,8 @@ def _get_split(training: Plan) -> _Split:
 
 def _drops_incomplete_rows(model: FinishedModel) -> bool:
     """Return whether a training left out incomplete rows, as its plan or its sites' own sources asked."""
-    recipe = model.artifact.signature.recipe
-    is_dropped_by_sources = recipe.get("reading", {}).get("missing") == "drop" and not recipe.get("imputes_partly")
     is_dropped_by_plan = model.training is not None and get_stated_options(model.training).get("missing") == "drop"
-    return is_dropped_by_plan or is_dropped_by_sources
+    return is_dropped_by_plan or has_dropped_incomplete_rows(model.artifact.signature.recipe)
 
 
 def _list_features(model: FinishedModel) -> list[str]:

@@ -7,7 +7,7 @@ therefore holds out the same rows as it did in training.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, final
@@ -314,6 +314,11 @@ def _choose_preparation(model: FinishedModel, study: Study) -> dict[str, Any]:
     columns = list_columns(model.artifact.signature.recipe)
     categorical = [column.name for column in columns if column.categories and study.find_variable(column.name) is None]
     return preparation | {"encode": categorical} if categorical else preparation
+
+
+def has_dropped_incomplete_rows(recipe: Mapping[str, Any]) -> bool:
+    """Return whether a model's recipe shows that all its sites left out their incomplete rows."""
+    return recipe.get("reading", {}).get("missing") == "drop" and not recipe.get("imputes_partly")
 
 
 def _choose_missing(training: Plan) -> str:

@@ -28,7 +28,7 @@ from hansa.deployment.worker.review.measuring import measure
 from hansa.errors import DataError
 from hansa.simulation.site_tables import read_sites
 
-TREES = DataRequest(form="float64", is_horizontal=True, handles_gaps=True)
+TREES = DataRequest.of(hs.Plan(hs.FederatedGBDT(), hs.learners.BoostedTrees(), hs.secure_sum()))
 DECIMAL = st.builds(lambda digits, places: float(f"{digits}e-{places}"), st.integers(-40000, 40000), st.integers(0, 6))
 
 

@@ -9,6 +9,7 @@ import pytest
 from sklearn.preprocessing import StandardScaler
 
 import hansa as hs
+from hansa.cli.local.file_evaluation import evaluate_file
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import prepare_site
 from hansa.data.site.request import DataRequest
@@ -115,6 +116,7 @@ def test_evaluation_holds_out_the_same_rows_as_the_training(tables):
     held_out = prepare(plan, "missing=drop", test=0.2).test
     assert len(held_out) == 32
     assert_same_rows(prepare(evaluation, "missing=drop", test=0.2).test.x, held_out.x)
+    assert evaluate_file(read_finished_model(Path("run")), Path("north.csv"), rows="held_out").rows == 32
 
 
 def test_model_takes_gaps_if_one_site_keeps_them(tables):

@@ -34,8 +34,9 @@ from hansa.learners.evaluation.score_bands import MIN_PEOPLE
 from hansa.learners.evaluation.subgroups import GroupedScores, add_subgroups, score_by_value
 from hansa.plan import Plan
 from hansa.plan.preparation import get_stated_options, has_site_keys, read_source_options
+from hansa.plan.source_choices import keep_source_choices
 from hansa.remote.comparison_plan import make_comparison_plan
-from hansa.remote.evaluation_plan import FinishedModel, add_subgroup_column, make_plan
+from hansa.remote.evaluation_plan import FinishedModel, add_subgroup_column, has_dropped_incomplete_rows, make_plan
 
 
 def evaluate_file(
@@ -159,7 +160,13 @@ def _prepare_table(
     person = _find_person(plan, columns)
     dates = tuple(column for column in options.spelling.parse_dates if fold(column) in columns)
     spelling = replace(options.spelling, parse_dates=dates)
-    options = replace(parse_table_options(person=person, study=request.study), spelling=spelling)
+
+    # The held-out rows are those of the training only if the same incomplete rows are left out first.
+    site_options = {} if plan.data is None else plan.data.sites.get(site_name or file.stem, {})
+    source_options = {"missing": "drop"} if has_dropped_incomplete_rows(recipe) else site_options
+    study = keep_source_choices(request.study, source_options if is_held_out else {})
+
+    options = replace(parse_table_options(person=person, study=study), spelling=spelling)
     raw = RawSource([table], [], options, name, folders=[inference_rows.find_folder(file)])
     dataset, _ = build_dataset(raw, make_context(binding, request))
     return prepare_site(binding, request, source=dataset)

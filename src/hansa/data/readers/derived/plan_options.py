@@ -29,6 +29,7 @@ from hansa.data.readers.shared_options import parse_table_options
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError, find_closest
+from hansa.plan.source_choices import SOURCE_CHOICES
 
 _APPLIED_LATER: Final = ("split_key", "dates")
 """The plan's options that change no cell, and so apply only once the table is encoded."""
@@ -63,6 +64,7 @@ def apply_plan_options(options: TableOptions, table: Table) -> TableOptions:
 def _read_plan_options(source: TableOptions, table: Table) -> dict[str, Any]:
     """Return the new value of each option that the plan changes, with every column spelled as the table spells it."""
     stated = {option: value for option, value in source.study.options if option not in _APPLIED_LATER}
+    stated.pop(SOURCE_CHOICES, None)  # it is no option of a table
 
     # Parsing fills in a default for every other option, and those defaults must not replace the source's values.
     parsed = parse_table_options(**stated)
