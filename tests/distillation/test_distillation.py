@@ -11,7 +11,7 @@ import pytest
 
 import hansa as hs
 from hansa.aggregation import Contribution
-from hansa.aggregation.statistics.agreed_scaling import SiteMoments
+from hansa.aggregation.statistics.agreed_scaling import MomentsTask, SiteMoments
 from hansa.attacks.poisoning import ALIE, Attack, DynamicLabelFlip, LabelFlip, SignFlip
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
@@ -205,7 +205,10 @@ def test_logit_noise_matches_accounting() -> None:
 
 def test_fedmd_sends_no_model_and_declares_its_logits() -> None:
     plan = hs.Plan(FedMD(rounds=2, synthetic_examples=7, distillation=DISTILLATION), SMALL)
-    received: dict[str, set[type[Message]]] = {"server": {SiteMoments, Contribution, SiteEvaluation}, "client": {Lesson}}
+    received: dict[str, set[type[Message]]] = {
+        "server": {SiteMoments, Contribution, SiteEvaluation},
+        "client": {MomentsTask, Lesson},
+    }
     laws.discloses_only(plan, DATA, received)
     with pytest.raises(AssertionError, match="holds the update of"):  # FedDF does send models, and the check detects it
         laws.discloses_only(hs.Plan(FedDF(rounds=1, synthetic_examples=1), SMALL), DATA, received)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.aggregation.statistics.agreed_scaling import SiteMoments
+from hansa.aggregation.statistics.agreed_scaling import MomentsTask, SiteMoments
 from hansa.core.learner import LocalWork
 from hansa.core.message import Message
 from hansa.core.rng import Key
@@ -58,7 +58,7 @@ def test_runs_over_network() -> None:
 def test_models_are_anonymous_and_dropouts_count_against_quorum() -> None:
     received: dict[str, set[type[Message]]] = {
         "server": {SiteMoments, TrainedAlone, SiteEvaluation},
-        "client": {TrainAlone, Measure},
+        "client": {MomentsTask, TrainAlone, Measure},
     }
     laws.discloses_only(PLAN, DATA, received, single_updates={"server", "client"})
     faults = FaultPlan(partitions=(NetworkPartition((DATA.names[0],), 0.0, math.inf),))

@@ -105,7 +105,7 @@ def test_leaf_wise_growth_matches_level_wise_without_leaf_limit() -> None:
 
 
 @pytest.mark.parametrize("target", ["two classes", "three classes", "numbers"])
-def test_early_stopping_keeps_best_validation_round(target: str) -> None:
+def test_early_stopping_keeps_the_last_round_near_the_best(target: str) -> None:
     x, y = make_table(2, 400)
     y = {"two classes": y, "three classes": y + (x[:, 1] > 1), "numbers": y + np.nan_to_num(x[:, 0])}[target]
     config = replace(
@@ -118,7 +118,13 @@ def test_early_stopping_keeps_best_validation_round(target: str) -> None:
     model = config.train(x, y, rng=Key.root(5))
     best = int(np.argmin(model.history)) + 1
     assert best < 36 and len(model.history) == best + config.patience
-    assert len(model.trees) == best * len(model.start) == best * (3 if target == "three classes" else 1)
+
+    # The log-likelihood of the 100 validation rows may fall short of the best by 1.
+    losses = np.array(model.history)
+    shortfalls = 50 * np.log(losses / losses.min()) if target == "numbers" else 100 * (losses - losses.min())
+    kept = np.flatnonzero(shortfalls <= 1)[-1] + 1
+    assert len(model.trees) == kept * len(model.start) == kept * (3 if target == "three classes" else 1)
+
     validation_rows = Key.root(5).child("held out").permutation(400)[:100]
     predictions = model.predict(x[validation_rows])
     if target == "numbers":
@@ -127,7 +133,7 @@ def test_early_stopping_keeps_best_validation_round(target: str) -> None:
         loss = -np.log(np.where(y[validation_rows] == 1, predictions, 1 - predictions)).mean()
     else:
         loss = -np.log(predictions[np.arange(100), y[validation_rows]]).mean()
-    assert loss == pytest.approx(min(model.history))
+    assert loss == pytest.approx(losses[kept - 1])
     corrupted = y.copy()
     corrupted[validation_rows] = y[validation_rows[0]]
     assert config.train(x, corrupted, rng=Key.root(5)).trees[0].value.tolist() == model.trees[0].value.tolist()

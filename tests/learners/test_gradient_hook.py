@@ -160,7 +160,7 @@ def test_displacement_is_the_movement_under_a_constant_gradient():
                 optimizer.step()
                 schedule.step()
 
-    update = fit(loop, batch_size=2, proximal=0.4, learning_rate=0.5, traces_sgd=True)
+    update = fit(loop, batch_size=2, proximal=0.4, lr_scale=0.5, traces_sgd=True)
     np.testing.assert_allclose(update.delta.array, -update.scalars["displacement"], rtol=1e-5)
     assert update.scalars["base_rate"] == 0.2
 
@@ -185,7 +185,7 @@ def test_steps_that_give_no_gradient_estimate_are_rejected(make_optimizers, mess
         fit(partial(train, make_optimizers=make_optimizers), traces_sgd=True)
 
 
-@pytest.mark.parametrize("work", [{"proximal": 0.1}, {"learning_rate": 0.5}, {"traces_sgd": True}, {"steps": 1}])
+@pytest.mark.parametrize("work", [{"proximal": 0.1}, {"lr_scale": 0.5}, {"traces_sgd": True}, {"steps": 1}])
 def test_uncorrected_manual_update_is_rejected(work):
     def loop(model, batches):
         train(model, batches, lambda model: [torch.optim.SGD(model[0].parameters(), 0.1)])
@@ -234,7 +234,7 @@ def train_with_early_correction(model, batches, context):
     ],
 )
 def test_terms_are_added_once_per_step(loop):
-    work = {"proximal": 0.7, "linear": np.linspace(-1, 1, 26, dtype=np.float32), "traces_sgd": True}
+    work = {"proximal": 0.7, "gradient_correction": np.linspace(-1, 1, 26, dtype=np.float32), "traces_sgd": True}
     expected, actual = fit(train, 2, **work), fit(loop, 2, **work)
     np.testing.assert_allclose(actual.delta.array, expected.delta.array, atol=1e-6)
     assert actual.scalars == pytest.approx(expected.scalars)
@@ -254,4 +254,6 @@ def test_lbfgs_reaches_the_minimum_of_the_corrected_objective():
         optimizer.step(closure)
 
     linear = np.linspace(1, 3, 26, dtype=np.float32)  # uphill for the user's loss
-    np.testing.assert_allclose(fit(loop, proximal=3.0, linear=linear).delta.array, (1 - linear) / 4, atol=1e-4)
+    np.testing.assert_allclose(
+        fit(loop, proximal=3.0, gradient_correction=linear).delta.array, (1 - linear) / 4, atol=1e-4
+    )

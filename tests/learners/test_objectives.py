@@ -43,15 +43,17 @@ def test_addition_is_a_commutative_monoid(a: Term, b: Term, c: Term) -> None:
 def test_applying_sum_equals_applying_each_term(a: Term, b: Term) -> None:
     work = LocalWork(round=4, epochs=2, lr_scale=0.5)
     once, twice = (a + b).apply(work), b.apply(a.apply(work))
-    assert terms_equal(Term(once.proximal, once.linear), Term(twice.proximal, twice.linear))
-    assert (once.round, once.epochs, once.learning_rate) == (4, 2, 0.5)
+    assert terms_equal(Term(once.proximal, once.gradient_correction), Term(twice.proximal, twice.gradient_correction))
+    assert (once.round, once.epochs, once.lr_scale) == (4, 2, 0.5)
 
 
 @given(terms)
 def test_work_equals_apply_on_fresh_work(a: Term) -> None:
     work = a.work(round=2, steps=3, full_batch=True)
     applied = a.apply(LocalWork(round=2, steps=3, full_batch=True))
-    assert terms_equal(Term(work.proximal, work.gradient_correction), Term(applied.proximal, applied.linear))
+    assert terms_equal(
+        Term(work.proximal, work.gradient_correction), Term(applied.proximal, applied.gradient_correction)
+    )
     assert (work.round, work.steps, work.full_batch) == (2, 3, True)
 
 

@@ -31,7 +31,8 @@ def run(
 
 def test_baselines_match_direct_computation() -> None:
     outcome = run(
-        PersonalizationBaselines(finetune_lr_scale=0.1, finetune_epochs=2, local_epochs=4, early_stopping=False), learner=DECAYED_LEARNER
+        PersonalizationBaselines(finetune_lr_scale=0.1, finetune_epochs=2, local_epochs=4, early_stopping=False),
+        learner=DECAYED_LEARNER,
     ).raise_if_failed()
     parties, global_params, better = outcome.history[-1].parties, outcome.params, []
     for index, name in enumerate(DATA.names):
