@@ -59,7 +59,7 @@ def install_command(extras: Sequence[str]) -> str:
     is_in_environment = Path(str(distribution.locate_file(""))).is_relative_to(prefix)
     names_installed_version = is_in_environment and len(requirements) > _MAX_LISTED_REQUIREMENTS
     if names_installed_version:
-        # With ==, an installer could fall back on a variant such as 0.6.0+x from an index.
+        # With ==, an installer could fall back on a variant such as 1.2.3+x from an index.
         requirements = [f"hansa[{','.join(extras)}]==={distribution.version}"]
 
     if (prefix / "pipx_metadata.json").is_file():

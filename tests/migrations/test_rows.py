@@ -58,6 +58,26 @@ def test_standing_approval_follows_a_reworded_claim(database, convert):
     assert msgspec.msgpack.decode(stored) == {"run": "a", "terms": {"claims": "view; nodes report none, and"}}
 
 
+def test_standing_approval_keeps_its_values_and_loses_only_what_is_now_always_so(database, convert):
+    terms = {
+        "aggregation": "[{'bits': 32, 'max_colluding_fraction': 0.2, 'dropout_rate': 0.1, 'name': 'secure_sum'}]",
+        "protocol.name": "'boosting'",
+        "protocol.tight_noise": "True",
+        "protocol.guided_splits": "False",
+        "protocol.rounds": "a number",
+    }
+    database.write("INSERT INTO standing_approvals VALUES ('a', ?)", msgspec.msgpack.encode({"terms": terms}))
+    convert()
+
+    ((stored,),) = database.read("SELECT approval FROM standing_approvals")
+    assert msgspec.msgpack.decode(stored)["terms"] == {
+        "aggregation": "[{'bits': 32, 'dropout_rate': 0.1, 'max_colluding_fraction': 0.2, 'name': 'secure_sum'}]",
+        "protocol.name": "'boosting'",
+        "protocol.guided_splits": "False",
+        "protocol.rounds": "a number",
+    }
+
+
 def test_queued_message_of_a_retired_class_is_withdrawn(database, convert):
     for seq, tag in enumerate(["hansa.control.answer/1", End.tag]):
         database.write("INSERT INTO outbox VALUES ('hub', '', ?, '', '', 0, ?, 1, x'00', '')", seq, tag)

@@ -76,7 +76,7 @@ def _check_complete(adapters: Mapping[str, _Adapter], params: Params) -> None:
     if not adapters:
         raise ConfigError(
             "the run's initial model records no trained peft adapter. It does if it comes from the PeftModel itself, not"
-            f" from its state_dict, and was built with Hansa 0.5 or later; {_INSTEAD}"
+            f" from its state_dict; {_INSTEAD}"
         )
     if len(adapters) > _MAX_ADAPTERS:
         raise ConfigError(f"the model has {len(adapters)} adapters, and the limit is {_MAX_ADAPTERS}; {_INSTEAD}")

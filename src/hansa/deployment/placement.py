@@ -39,7 +39,7 @@ class Deployment:
         join_timeout: seconds that the nodes have to answer; 0 uses the hub's limit.
         roles: placements of individual roles. A single-party role that owns data has no default and must be listed.
         require_same_classes: whether sites that seem to code the outcome differently stop the run, also in a simulation.
-            Edition 0.6 of the defaults sets it.
+            It is true by default in a horizontal training.
 
     Raises:
         ConfigError: ``min_parties`` or ``join_timeout`` is out of range.

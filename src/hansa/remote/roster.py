@@ -122,7 +122,7 @@ def resolve_for_nodes(source: PlanSource, nodes: Sequence[NodeEntry], notify: No
         notify(f"the resolved plan needs {needed} sites to accept, so min_parties rises from {minimum}")
         minimum = needed
 
-    # Only the shares are replaced. A setting that states its class's default must stay, or the edition's would apply.
+    # Only the shares are replaced. A setting that states its class's default must stay, or one that depends on the plan would apply.
     table = deepcopy(dict(source.table))
     if isinstance(table["protocol"], str):
         table["protocol"] = {"name": table["protocol"]}

@@ -104,7 +104,9 @@ def test_secureboost_gets_okamoto_uchiyama_only_if_every_node_admits_it(tmp_path
 
     async def scenario():
         async with federation(tmp_path, iris(6), start=()) as fed:
-            for index, policy in enumerate([new, new, ANYTHING, STRICT, replace(ANYTHING, allow_okamoto_uchiyama=False, rules=(strict_rule,))]):
+            for index, policy in enumerate(
+                [new, new, ANYTHING, STRICT, replace(ANYTHING, allow_okamoto_uchiyama=False, rules=(strict_rule,))]
+            ):
                 await fed.start_node(f"node-{index}", fed.settings(f"node-{index}", policy))
             await fed.until(lambda: {"node-0", "node-1", "node-3", "node-4"} <= set(fed.hub.runs.requirements))
 

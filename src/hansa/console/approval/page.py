@@ -61,9 +61,6 @@ def _show_requests(context: Context) -> str:
 
 def _answer(context: Context) -> Response:
     answer = context.form.get("answer", "")
-    if answer == "refuse":  # the former spelling
-        answer = "reject"
-
     if answer in ("approve", "approve-definitions", "approve-standing") and _has_changed_since_shown(context):
         message = "this request has changed since it was shown, so it is not approved; review it again under Requests"
         return context.error(message, 409)

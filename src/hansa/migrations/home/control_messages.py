@@ -80,8 +80,9 @@ def _read[M: Message](
 
 
 def _upgrade_summary(summary: dict[str, Any]) -> None:
-    """Remove the wire features from a plan's summary and from those of its driver's queries."""
+    """Remove the wire features and the former digests from a plan's summary and from those of its driver's queries."""
     summary.pop("min_protocol", None)
+    summary.pop("former_digests", None)
     features = summary.pop("wire_features", ())
 
     has_private_setup = bool((summary.get("expense") or {}).get("setup_epsilon"))

@@ -7,8 +7,7 @@ SQL cannot do this, because most of these rows hold encoded messages. Migration 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -18,7 +17,7 @@ from hansa.deployment.store.tables.privacy_spend import ExpenseTable
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Event
 from hansa.errors import HansaError
-from hansa.migrations.home import control_messages, reasons, unfinished_runs
+from hansa.migrations.home import control_messages, reasons, standing_approvals, unfinished_runs
 
 _CONVERSION: Final = "rows"
 _MESSAGE_COLUMNS: Final[tuple[tuple[str, str, Callable[[bytes], Message]], ...]] = (
@@ -43,7 +42,7 @@ def convert_rows(database: Database, mailbox: Mailbox, now: float) -> None:
         _convert_messages(database)
         _add_codes(database)
         _mark_replace_one_expenses(database)
-        _reword_standing_approvals(database)
+        standing_approvals.convert_standing_approvals(database)
         withdraw_retired_messages(database, mailbox)
         unfinished_runs.end_unfinished(database, mailbox, now)
         database.write("DELETE FROM pending_conversions WHERE name = ?", _CONVERSION)
@@ -104,20 +103,3 @@ def _mark_replace_one_expenses(database: Database) -> None:
         claims = () if statement is None else statement.dp
         if any(claim.adjacency == "replace-one" and not claim.mechanism for claim in claims):
             ledger.mark_replace_one(run)
-
-
-def _reword_standing_approvals(database: Database) -> None:
-    """Update a sentence in the approved DP claims. They are compared as text, so the approval would otherwise lapse."""
-    for run, encoded in database.read("SELECT run, approval FROM standing_approvals"):
-        with suppress(msgspec.DecodeError):
-            approval = _reword(msgspec.msgpack.decode(encoded))
-            statement = "UPDATE standing_approvals SET approval = ? WHERE run = ?"
-            database.write(statement, msgspec.msgpack.encode(approval), run)
-
-
-def _reword(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _reword(item) for key, item in value.items()}
-    if isinstance(value, str):
-        return value.replace("nodes (0.3.0 or later) report none", "nodes report none")
-    return value

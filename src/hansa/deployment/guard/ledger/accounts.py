@@ -31,8 +31,8 @@ _SAMPLED_BYTES: Final = 1 << 16
 def select_accounted(settings: NodeSettings) -> dict[str, Binding]:
     """Return the bindings that share budgets.
 
-    Release 0.4.0 let an owner offer one file both with a limit and without one. That keeps working until the policy names
-    a profile, so the name without a limit is then left out.
+    Unless the policy names a profile, an owner may offer one file both with a limit and without one. The name without a
+    limit is then left out.
     """
     policy = settings.policy
     unlimited = {data: binding for data, binding in settings.data.items() if policy.limit_of(data) is None}
