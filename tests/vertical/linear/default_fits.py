@@ -17,6 +17,11 @@ def mpc(**settings):
     return MPCRegression(**{"test": 0.0, **settings})
 
 
+def unpenalized(make, **settings):
+    """Return a protocol without a penalty. Only the regression on shares has one by default."""
+    return make(**settings) if make is he else make(ridge=0.0, **settings)
+
+
 BOTH = pytest.mark.parametrize("make", [he, mpc])
 
 

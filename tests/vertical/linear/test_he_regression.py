@@ -34,7 +34,7 @@ from tests.vertical.row_parts import divide_rows
 
 @pytest.mark.slow(except_for=["poisson-14-0.0-0.1"])
 @pytest.mark.parametrize(("family", "batch_size", "l1", "l2"), [
-    ("linear", 9, 0.6, 0.0), ("logistic", 14, 0.0, 0.1), ("poisson", 14, 0.0, 0.1), ("exponential", None, 0.0, 0.0)
+    ("linear", 9, 0.55, 0.0), ("logistic", 14, 0.0, 0.1), ("poisson", 14, 0.0, 0.1), ("exponential", None, 0.0, 0.0)
 ])  # fmt: skip
 def test_matches_centralized_gradient_descent(
     family: Family, batch_size: int | None, l1: float, l2: float, target_noise: list[Array]

@@ -8,7 +8,7 @@ from sklearn.linear_model import LogisticRegression
 
 import hansa as hs
 from hansa.testing import laws
-from tests.vertical.linear.default_fits import BOTH, he, mpc, predict, read_coefficients, split, train
+from tests.vertical.linear.default_fits import BOTH, he, mpc, predict, read_coefficients, split, train, unpenalized
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +57,7 @@ def fit_statsmodels(x, y, **options):
 def test_coefficients_and_probabilities_equal_statsmodels(make, kind, rows, hosts):
     x, y = make_table(kind, rows)
     data = split(x, y, guest=1, hosts=hosts)
-    run = train(make(), data)
+    run = train(unpenalized(make), data)
     expected = fit_statsmodels(x, y)
 
     np.testing.assert_allclose(np.append(*read_coefficients(run)), expected, rtol=0.005)
@@ -69,7 +69,7 @@ def test_coefficients_and_probabilities_equal_statsmodels(make, kind, rows, host
 def test_weights_and_offset_equal_statsmodels(make):
     x, y = make_table("rare flag", 300)
     weights = np.random.default_rng(1).exponential(size=len(y)) * (1 + 2 * y)
-    run = train(make(offset="c0"), split(x, y, weights=weights))
+    run = train(unpenalized(make, offset="c0"), split(x, y, weights=weights))
     expected = fit_statsmodels(x[:, 1:], y, offset=x[:, 0], freq_weights=weights)
     np.testing.assert_allclose(np.append(*read_coefficients(run)), [1, *expected], rtol=0.005)
 
@@ -109,10 +109,10 @@ def test_lasso_on_shares_meets_the_optimality_conditions(rows):
 def test_separation_is_reported(make, is_complete):
     x, y = make_table("rare flag", 300)
     y = (x[:, 0] > x[:, 1]).astype(int) if is_complete else np.where(x[:, 2] == 1, 0, y)
-    run = train(make(), split(x, y))
+    run = train(unpenalized(make), split(x, y))
 
     assert not run.results["host0"].fit.converged
-    assert "separate the classes" in run.summary() and "set l2" in run.summary()
+    assert "separate the classes" in run.summary() and ("set l2" if make is he else "set ridge") in run.summary()
     assert train(make(l2=0.01), split(x, y)).results["guest"].fit.converged
 
 

@@ -22,6 +22,7 @@ from hansa.vertical import MPCRegression
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.checkpoint import SavedStates
 from hansa.vertical.linear import mpc_descent
+from hansa.vertical.linear.class_count import ClassCount
 from hansa.vertical.linear.conclusion import FitReport, WeightSummary
 from hansa.vertical.linear.mpc_messages import (
     ComparedWeights,
@@ -196,12 +197,12 @@ def test_invalid_settings_are_rejected() -> None:
 @pytest.mark.slow
 def test_two_parties_without_dealer_find_same_weights() -> None:
     peer_messages: set[type[Message]] = {
-        SameRows, OwnColumns, HiddenColumns, HiddenWeights, HiddenResiduals, HiddenStep, FinalWeights, EncryptedNumbers,
+        OwnColumns, HiddenColumns, HiddenWeights, HiddenResiduals, HiddenStep, FinalWeights, EncryptedNumbers,
         ProductNumbers, FinalStatistics, SavedStates, GateTransfers, intersection.ListSize, intersection.Blinded, intersection.Places,
     }  # fmt: skip
     received: dict[str, set[type[Message]]] = {
-        "guest": {*peer_messages, masked_scores.HostScores, WeightSummary},
-        "host": {*peer_messages, intersection.Common, FitReport},
+        "guest": {*peer_messages, SameRows, masked_scores.HostScores, WeightSummary},
+        "host": {*peer_messages, intersection.Common, RowCounts, SplitRows, ClassCount, FitReport},
     }
     settings: dict[str, Any] = {"epochs": 2, "l2": 0.1, "batch_size": 12}
     runs = (

@@ -7,7 +7,7 @@ import pytest
 import hansa as hs
 from hansa.errors import HansaError
 from hansa.vertical import MPCRegression
-from tests.vertical.linear.default_fits import fit_joined, he, mpc, read_coefficients, split, train
+from tests.vertical.linear.default_fits import fit_joined, he, mpc, read_coefficients, split, train, unpenalized
 
 ROWS = 600
 TABLES = ("rare_levels", "separated", "collinear", "huge_scales", "outlier", "rare_outcome", "weighted")
@@ -133,7 +133,7 @@ def test_an_unpenalized_fit_names_a_value_that_mends_it(make):
     x, y, _ = draw_table("separated", "logistic", rows=100)
     data = split(x[:, [0, 1, 14]], y)
 
-    summary = " ".join(train(make(), data).summary().split())
-    assert "set l2 = 0.01" in summary
-    assert ("set ridge = 1" in summary) == (make is mpc)
-    assert train(make(l2=0.01), data).results["guest"].fit.converged
+    summary = " ".join(train(unpenalized(make), data).summary().split())
+    name, value = ("ridge", 1) if make is mpc else ("l2", 0.01)
+    assert f"set {name} = {value}" in summary
+    assert train(make(**{name: value}), data).results["guest"].fit.converged

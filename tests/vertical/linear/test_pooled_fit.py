@@ -11,7 +11,7 @@ from hansa.data import sources
 from hansa.errors import ConfigError
 from hansa.testing import laws
 from hansa.vertical.linear import target_noise
-from tests.vertical.linear.default_fits import BOTH, he, mpc, predict, read_coefficients, split, train
+from tests.vertical.linear.default_fits import BOTH, he, mpc, predict, read_coefficients, split, train, unpenalized
 
 
 def make_table(kind, rows=160):
@@ -51,7 +51,7 @@ def make_table(kind, rows=160):
 def test_linear_fit_is_least_squares(make, kind, layout):
     x, y = make_table(kind)
     data = split(x, y, **layout)
-    run, scale = train(make(family="linear"), data), np.where(np.ptp(x, axis=0) > 0, x.std(axis=0), np.inf)
+    run, scale = train(unpenalized(make, family="linear"), data), np.where(np.ptp(x, axis=0) > 0, x.std(axis=0), np.inf)
     z = (x - x[0]) / scale
     pooled = LinearRegression(tol=1e-9).fit(z, y)
     coefficients, intercept = read_coefficients(run)
@@ -90,7 +90,7 @@ def test_poisson_rates_use_the_exposure(make, setting, rate, options):
     y = rng.poisson(years * rate * 0.5**treated * np.exp((age - 50) / 20)) * 1.0
     x = np.column_stack([years if setting == "exposure" else np.log(years), age, treated])
     data = split(x, y, **options)
-    run = train(make(family="poisson", **{setting: "c0"}), data)
+    run = train(unpenalized(make, family="poisson", **{setting: "c0"}), data)
     pooled = PoissonRegressor(alpha=0, solver="newton-cholesky", tol=1e-9).fit(x[:, 1:], y / years / rate, years)
     coefficients, intercept = read_coefficients(run)
     np.testing.assert_allclose(coefficients, [1, *pooled.coef_], rtol=0.02)
@@ -105,7 +105,7 @@ def test_poisson_fit_with_skewed_columns(make):
     x = np.exp(rng.normal(size=(200, 4)))
     y = rng.poisson(np.exp(x @ [0.15, -0.2, 0.2, 0.05])) * 1.0
     pooled = PoissonRegressor(alpha=0, solver="newton-cholesky", tol=1e-9).fit(x, y)
-    actual = np.append(*read_coefficients(train(make(family="poisson"), split(x, y))))
+    actual = np.append(*read_coefficients(train(unpenalized(make, family="poisson"), split(x, y))))
     np.testing.assert_allclose(actual, [*pooled.coef_, pooled.intercept_], atol=0.01)
 
 
@@ -140,7 +140,7 @@ def test_coefficients_undo_a_codebook_scale(tmp_path):
         comments="",
     )
     guest = sources.csv(tmp_path / "g.csv", target="y", ids="id", codebook={"c0": {"mean": 400.0, "deviation": 50.0}})
-    train(mpc(family="linear"), split(x, y, 1) | {"guest": guest}, folder=tmp_path / "run")
+    train(mpc(family="linear", ridge=0.0), split(x, y, 1) | {"guest": guest}, folder=tmp_path / "run")
     rows, pooled = (
         csv.DictReader((tmp_path / "run/result-guest.csv").read_text().splitlines()),
         LinearRegression().fit(x, y),
