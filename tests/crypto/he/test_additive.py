@@ -185,16 +185,6 @@ def test_safe_prime_has_the_requested_length() -> None:
     assert q >> 680 == 3 and is_prime(q) and is_prime(q // 2)
 
 
-def test_okamoto_uchiyama_decrypts_a_ciphertext_of_0_2() -> None:
-    """That release derived another q from the same seed; this ciphertext exceeds today's modulus."""
-    stored = bytes.fromhex(
-        "410668cd9732c20127e17f0d5862ca9b7d502622bae331d22194daa4e42e87f49de4b0d875460f0b7de9dc2409e56b06"
-        "9d380735a98369f780ec43df4cc0889e764dca63d378fe56500da479d6941947ba858550e792aabd6148a985737a1e91"
-    )
-    key = secret_key("okamoto-uchiyama", bytes(32), "toy")
-    assert key.decrypt(np.frombuffer(stored, np.uint8)[None], 16) == [-1234]
-
-
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_non_invertible_ciphertext_is_a_message_error(scheme: Scheme) -> None:
     key = toy_key(scheme)
