@@ -153,7 +153,14 @@ def resolve(path: str) -> object:
     parts = path.split(".")
     if parts[-1:] == parts[-2:-1] and not inspect.ismodule(resolve(".".join(parts[:-1]))):
         parts.pop()
-    return reduce(getattr, parts[1:], hansa)
+    return reduce(get_member, parts[1:], hansa)
+
+
+def get_member(owner: object, name: str) -> object:
+    """Return an attribute, or a submodule that no earlier test has happened to import."""
+    if inspect.ismodule(owner) and not hasattr(owner, name):
+        return importlib.import_module(f"{owner.__name__}.{name}")
+    return getattr(owner, name)
 
 
 @pytest.mark.parametrize(

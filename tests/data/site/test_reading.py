@@ -1,5 +1,7 @@
 """A site's file is parsed once, and is screened under DP however a source reaches it."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -40,7 +42,8 @@ def parsed_files(monkeypatch):
 @pytest.mark.parametrize("dp_unit", ["", "example"])
 def test_table_whose_gaps_are_kept_is_parsed_once(tmp_path, parsed_files, options, dp_unit):
     path = write_table(tmp_path / "a.csv", gaps=12)
-    request = DataRequest(handles_gaps=True, is_horizontal=True, dp_unit=dp_unit)
+    plan = hs.Plan(hs.FederatedGBDT(), hs.learners.BoostedTrees(), hs.secure_sum())
+    request = replace(DataRequest.of(plan), dp_unit=dp_unit)
 
     site = prepare_site(Binding(f"csv:{path}?target=ill", options=options), request)
 
@@ -58,10 +61,11 @@ def test_partitioned_table_without_features_is_parsed_once_for_a_query(tmp_path,
     assert parsed_files == [path]
 
 
-def test_rows_that_a_failed_encoding_skipped_do_not_add_to_the_public_size(tmp_path):
+def test_rows_with_gaps_count_once_in_the_public_size(tmp_path):
     write_table(tmp_path / "a.csv", gaps=3)
     write_table(tmp_path / "b.csv", gaps=12)
-    request = DataRequest(handles_gaps=True, is_horizontal=True, dp_unit="example")
+    plan = hs.Plan(hs.FederatedGBDT(), hs.learners.BoostedTrees(), hs.secure_sum())
+    request = replace(DataRequest.of(plan), dp_unit="example")
 
     assert read_bound_data(Binding(f"csv:{tmp_path}/*.csv?target=ill"), request=request).source_rows == 2 * ROWS
 
