@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
+from functools import reduce
+from operator import or_
 from typing import Any
 
 from hansa.config import registry, schema
 from hansa.config.stated import is_stated
 from hansa.core.pipeline import stages
-from hansa.core.pipeline_typing import compose
 from hansa.plan.checkpoints import add_implied
 from hansa.plan.defaults import conditions
 from hansa.plan.defaults.draft import PlanDraft
@@ -88,7 +89,8 @@ def _fill_part(row: Default, part: Any, given_part: Any) -> Any:
         is_named = names_component(row, component)
         components.append(_fill_component(row, component, given) if is_named else component)
 
-    return compose(components) if len(components) > 1 else components[0]
+    # The plan checks the stages' order later, so that it can report all its errors together.
+    return reduce(or_, components)
 
 
 def _fill_component(row: Default, component: Any, given: Any) -> Any:
