@@ -21,7 +21,7 @@ from bench.simulation import scaling
 from bench.simulation.scheduler import Idle
 from hansa.simulation import FaultPlan
 
-SECURE: Final = hs.clip(1.0) | hs.secure_sum()
+SECURE: Final = hs.clip(1.0) | hs.secure_sum(weights="uniform")
 PLAIN: Final = hs.clip(1.0) | hs.mean(weights="uniform")
 _NAME: Final = "simulation/secure_sum"
 _DELAYS: Final = FaultPlan(delay=(0.0, 1.0))

@@ -113,5 +113,5 @@ def test_threat_model_includes_inherited_text() -> None:
         == threat_model("hansa.horizontal.optimization.fedavg")[0]
     )
     assert specific.startswith("In addition, a client reveals its effective number")
-    with pytest.raises(ValueError, match=r"hansa\.rng must state its threat model"):
-        threat_model("hansa.rng")
+    with pytest.raises(ValueError, match=r"hansa\.core\.rng must state its threat model"):
+        threat_model("hansa.core.rng")
