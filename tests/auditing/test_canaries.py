@@ -60,7 +60,7 @@ def test_control_runs_under_a_privacy_budget():
     budgeted = hs.Plan(
         hs.FedAvg(rounds=1, cohort=60),
         LeastSquares(),
-        privacy=hs.privacy.PrivacyBudget(1.0),
+        privacy=hs.privacy.PrivacyBudget(1.0, unit="client"),
         aggregation=hs.clip(1.0) | hs.mean("uniform"),
     )
     finding = audit_run(budgeted, regression((3,) * 60, features=400), share=1.0)

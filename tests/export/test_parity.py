@@ -13,6 +13,7 @@ import pytest
 import hansa as hs
 from hansa.artifacts.prediction import probabilities
 from hansa.export import export
+from hansa.simulation.plan_data import prepare_data
 
 pytestmark = pytest.mark.slow
 
@@ -93,7 +94,7 @@ def test_every_route_predicts_alike(source, learner_name, tmp_path: Path):
     new = table.assign(remark="extra")[["dose", "remark", "town", "age"]]
     new.to_csv(tmp_path / "new.csv", index=False)
     expected = np.array(saved.predict_proba(tmp_path / "new.csv", party=party)["yes"])
-    train = data.shard(0).train
+    train = prepare_data(run.plan, data).shard(0).train
     # Without standardize=party, training imputes each party's own mean, and prediction the pooled one.
     comparable = new.notna().all(axis=1).to_numpy()[train.rows] | (bool(party) or source == "missing kept")
     output = artifact.learner.predict(run.params, train.x)

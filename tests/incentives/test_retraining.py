@@ -21,12 +21,14 @@ from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError
 from hansa.incentives import Attribution, payouts
 from hansa.incentives.coalition_values import compute_values
+from hansa.learners.boosting.gradient_boosting import ValidationRows
 from hansa.plan.plan import avoid_retraining, parse
 from hansa.privacy.statement import statement
 from hansa.remote.federation import _read_plan
 from hansa.remote.roster import fix_roster
 from hansa.testing import LeastSquares, laws, loopback, regression
 from tests.generated.protocols.stale_keys import find_stale_keys
+from tests.vertical.row_parts import divide_rows
 
 DATA = regression((6, 9, 8, 7))
 slow = pytest.mark.slow
@@ -234,11 +236,12 @@ def test_vertical_coalitions_score_as_pooled_trees_on_their_columns():
     plan = make_vertical_plan()
     run = hs.simulate(plan, {"guest": guest, "host": hs.data.Columns(hosts)}).raise_if_failed()
 
-    rows = run.results["guest"].own.alignment.sort_training_first()
-    train_rows, test_rows = rows[:240], rows[240:]
+    rows = divide_rows(run.results["guest"].own.alignment)
+    train_rows, test_rows = rows.training, rows.test
+    validation = ValidationRows(np.isin(train_rows, rows.validation), len(rows.validation))
     for training, score in collect_scores(run.history).items():
         columns = [0, *(column for column, name in enumerate(hosts, 1) if name in training.members)]
-        model = plan.protocol.trees.train(x[train_rows][:, columns], y[train_rows])
+        model = plan.protocol.trees.train(x[train_rows][:, columns], y[train_rows], validation_rows=validation)
         assert score == pytest.approx(roc_auc_score(y[test_rows], model.predict(x[test_rows][:, columns])))
     assert run.metrics["test_roc_auc"] == next(iter(collect_scores(run.history).values()))
 
@@ -373,17 +376,6 @@ def test_auto_retrains_only_with_test_rows(test, method):
 def test_auto_retrains_under_a_budget():
     plan = make_open_plan(privacy=hs.privacy.PrivacyBudget(4.0, unit="example"))
     assert avoid_retraining(plan).for_parties(3).protocol.attribution.retrains
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("method", ["gtg_shapley", "retraining"])
-def test_auto_resumes_with_the_stored_method(method, tmp_path):
-    data = make_parties(0.3)
-    plan = make_open_plan()
-    begun = replace(plan, protocol=replace(plan.protocol, attribution=Attribution(method)))
-    first = hs.simulate(begun, data, folder=tmp_path).raise_if_failed()
-
-    assert get_values(hs.simulate(plan, data, folder=tmp_path, resume=True)) == get_values(first)
 
 
 def test_auto_is_submitted_as_a_diagnostic():

@@ -74,7 +74,7 @@ class _VerticalDemo:
 
     def run(self) -> None:
         # The other demos load this module too, and must not need the extra of these protocols.
-        from hansa.vertical import JointPrediction, VerticalRegression
+        from hansa.vertical import PSI, JointPrediction, VerticalRegression
 
         start_time = time.monotonic()
         self._print(
@@ -85,7 +85,10 @@ class _VerticalDemo:
         with contextlib.ExitStack() as children:
             researcher = self._start_federation(children)
 
-            protocol = VerticalRegression(family="linear", epochs=6, optimizer=SGD(0.3), scheme="okamoto-uchiyama")
+            # The last rows of the shared order are held out, because the clinic's baseline is scored on those.
+            protocol = VerticalRegression(
+                family="linear", epochs=6, optimizer=SGD(0.3), scheme="okamoto-uchiyama", align=PSI(split_key="none")
+            )
             _, metrics = self._run_plan(researcher, Plan(protocol, name="diabetes", seed=7), "patients")
 
             inference_plan = Plan(JointPrediction(), name="newcomers", inputs={"model": "run:diabetes"})
