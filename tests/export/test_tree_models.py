@@ -68,6 +68,7 @@ def test_exported_trees_accept_unscaled_features(tmp_path: Path) -> None:
     plan = hs.Plan(
         hs.FederatedGBDT(rounds=3, bagging=True, reveal_histograms=True),
         BoostedTrees(max_depth=2, max_bins=8, learning_rate=0.5),
+        preparation={"standardize": "global"},  # trees get no scaling by default
     )
     hs.simulate(plan, data, folder=tmp_path / "run").raise_if_failed()
     saved = hs.read_run(tmp_path / "run")

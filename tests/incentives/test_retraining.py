@@ -305,7 +305,8 @@ def test_budget_covers_every_training(unit):
 
     # The noise is that of a plain plan with as many rounds as a party answers here.
     answered = len(run.view("client-0").of(hs.horizontal.TrainTask))
-    as_long = hs.Plan(hs.FedAvg(rounds=answered, cohort=4), learner, aggregation, privacy=budget)
+    training_only = replace(budget, evaluation_share=0.0)  # a plain plan would spend a part on its evaluation
+    as_long = hs.Plan(hs.FedAvg(rounds=answered, cohort=4), learner, aggregation, privacy=training_only)
     assert answered == 2 * 5 == summary_of(plan).expense.answers
     assert (plan.learner, plan.aggregation.parts) == (as_long.learner, as_long.aggregation.parts)
     assert run.metrics["epsilon"] == pytest.approx(4.0, abs=0.1)
