@@ -155,7 +155,9 @@ def measure(plan, binding):
 def test_nodes_must_read_the_queried_columns_alike(tmp_path):
     source = write_table(tmp_path / "table.csv")
     options = {"target": "sick", "missing": "drop"}
-    plan = make_plan({"doses": Statistics(("dose",))})
+    plan = replace(
+        make_plan({"doses": Statistics(("dose",))}), preparation={"split_key": "none"}
+    )  # exactly a fifth is held out
     weighted = measure(plan, Binding(source, options={**options, "weight": "age"}))
     unweighted = measure(plan, Binding(source, options={**options, "drop": ["age"]}))
 

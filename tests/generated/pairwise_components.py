@@ -73,6 +73,7 @@ SETTINGS = {
     "perfedavg": {"local_steps": 2},
     "pfedme": {"local_steps": 2, "inner_steps": 2, "local_learning_rate": 0.3, "lam": 2.0},
     "hierarchical": {"cohort": PARTIES},
+    "encrypted_sum": {"scheme": "rlwe"},  # Paillier's keys take far longer
     "fedrep": {"head_epochs": 1},
     "fedbabu": {"finetune_epochs": 1},
     "boosting": {"reveal_histograms": True, "rounds": 3},

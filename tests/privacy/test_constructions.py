@@ -59,7 +59,7 @@ def test_toy_keys_void_the_guarantee(kind, setting):
         (fedavg(hs.secure_sum()), [c.SPARSE_GRAPH]),
         (fedavg(hs.secure_sum(complete_graph=True)), []),
         (fedavg(two_server_sum()), []),
-        (fedavg(encrypted_sum()), [c.RLWE_SUM]),
+        (fedavg(encrypted_sum(scheme="rlwe")), [c.RLWE_SUM]),
         (fedavg(verifiable_sum()), [c.NORM_PROOF]),
         (hs.Plan(SecureBoost()), [c.KKRT_PSI, c.OT_HISTOGRAMS, c.OKAMOTO_UCHIYAMA]),
         (hs.Plan(SecureBoost(scheme="paillier", align=PSI(min_intersection=10))), [c.SHORT_EXPONENT_PAILLIER]),

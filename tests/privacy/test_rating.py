@@ -35,7 +35,7 @@ def test_screens_agree(epsilon, delta, is_strong):
         assert ("very weak" in text) != is_strong
 
 
-@pytest.mark.parametrize("change", [{"epsilon": None}, {"unit": "label"}, {"note": "per round; the run has no limit"}])
+@pytest.mark.parametrize("change", [{"epsilon": None}, {"unit": "label"}, {"is_per_round": True}])
 def test_partial_guarantee_is_not_strong(change):
     partial = replace(STRONG, **change)
     assert not rate_guarantee([partial]).is_strong

@@ -91,7 +91,7 @@ def test_secure_sum_shares_resist_a_split_view_on_a_short_roster(monkeypatch, co
 def test_encrypted_sum_threshold_exceeds_colluders(monkeypatch):
     dealt, share = [], key_committee.share_vector
     monkeypatch.setattr(key_committee, "share_vector", lambda key, t, *rest: dealt.append(t) or share(key, t, *rest))
-    simulate(hs.clip(1.0) | hs.encrypted_sum(), cohort=10, roster=5, quorum=0.5).raise_if_failed()
+    simulate(hs.clip(1.0) | hs.encrypted_sum(scheme="rlwe"), cohort=10, roster=5, quorum=0.5).raise_if_failed()
     assert dealt == [3] * 5
 
 

@@ -77,7 +77,7 @@ def test_secure_groups(cohort, least, fraction, accomplices):
 @pytest.mark.parametrize("key_holders", [None, 3, 4])
 @pytest.mark.parametrize(("cohort", "fraction"), COHORTS)
 def test_encrypted_sum(cohort, fraction, key_holders):
-    round, n_views = Round(hs.encrypted_sum(fraction, key_holders), cohort, fraction), 0
+    round, n_views = Round(hs.encrypted_sum(fraction, key_holders, scheme="rlwe"), cohort, fraction), 0
     min_honest = max(2, round.stage.count_honest(round.context))
     for roster in list_subsets(round.names):
         # The server orders the roster, and thereby chooses the key holders.

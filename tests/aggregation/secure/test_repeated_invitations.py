@@ -18,9 +18,9 @@ DATA = regression((8,) * 6)
 ROWS = hs.data.arrays(np.arange(60.0)[:, None], np.arange(60) % 2, features=["x"]).partition(hs.data.IID(), parties=3)
 SUMS = {
     "secure_sum": hs.secure_sum(),
-    "encrypted_sum": hs.encrypted_sum(),
+    "encrypted_sum": hs.encrypted_sum(scheme="rlwe"),
     "paillier": hs.encrypted_sum(scheme="paillier"),
-    "key_holders": hs.encrypted_sum(key_holders=3),
+    "key_holders": hs.encrypted_sum(key_holders=3, scheme="rlwe"),
     "two_server_sum": hs.two_server_sum(),
     "verifiable_sum": hs.verifiable_sum(),
 }
@@ -54,7 +54,7 @@ def test_edges_ignore_a_repeated_invitation():
     ids=["analysis", "boosting"],
 )
 def test_exact_sums_complete(parts):
-    plan = hs.Plan(*parts, aggregation=hs.clip(1.0) | hs.encrypted_sum())
+    plan = hs.Plan(*parts, aggregation=hs.clip(1.0) | hs.encrypted_sum(scheme="rlwe"))
     assert hs.simulate(plan, ROWS, faults=DUPLICATES).status == "completed"
 
 

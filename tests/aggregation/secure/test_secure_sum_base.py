@@ -22,7 +22,7 @@ from tests.aggregation.secure_sums import DATA, PLAIN, ROUNDING_ATOL, plan, trai
     ("module", "secure_sum"),
     [
         (secagg, hs.secure_sum()),
-        (rlwe_sum, hs.encrypted_sum()),
+        (rlwe_sum, hs.encrypted_sum(scheme="rlwe")),
         (two_server, hs.two_server_sum()),
     ],
     ids=["secure", "encrypted", "two servers"],

@@ -59,7 +59,7 @@ AGGREGATIONS = {
     "secure_sum": hs.clip(0.01) | hs.secure_sum(bits=16),
     "weighted secure_sum": hs.clip(0.01) | hs.secure_sum(weights="examples", max_weight=7),
     "two_server_sum": hs.clip(0.01) | hs.two_server_sum(),
-    "encrypted_sum": pytest.param(hs.clip(0.01) | hs.encrypted_sum(), marks=pytest.mark.slow),
+    "encrypted_sum": pytest.param(hs.clip(0.01) | hs.encrypted_sum(scheme="rlwe"), marks=pytest.mark.slow),
 }
 
 
