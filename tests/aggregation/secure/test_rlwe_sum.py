@@ -118,7 +118,7 @@ def test_composes_with_distributed_dp() -> None:
 def test_upload_size_matches_docs_and_non_holders_finish_early() -> None:
     data = regression((8, 9, 7, 10, 6), features=3000)
     for bits, bytes_per_value, share in ((32, 6, 4 * 2048), (24, 4, 4 * 4096), (16, 8 / 3, 4 * 4096)):
-        aggregation = hs.clip(1.0) | hs.encrypted_sum(scheme="rlwe", key_holders=3, bits=bits, weights="uniform")
+        aggregation = hs.clip(1.0, reports_clipping=False) | hs.encrypted_sum(scheme="rlwe", key_holders=3, bits=bits)
         run = hs.simulate(plan(aggregation, rounds=1), data, record=("server", "client-0", "client-4"))
         sent = next(message for _, message in run.view("server").messages if isinstance(message, Encrypted))
         assert sent.vector.array.nbytes == pytest.approx(bytes_per_value * 3000, abs=400)
