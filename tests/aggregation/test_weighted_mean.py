@@ -405,7 +405,7 @@ def test_run_continues_with_byzantine_client() -> None:
                 case _:
                     return honest
 
-    protocol = hs.FedAvg(rounds=3, cohort=4, evaluation=hs.Evaluation(every=0, parties=0))
+    protocol = hs.FedAvg(rounds=3, cohort=4, quorum=0.5, evaluation=hs.Evaluation(every=0, parties=0))
     run = hs.simulate(hs.Plan(protocol, ByzantineLearner()), regression([9, 5, 6, 10]))
     assert run.error is None and run.params is not None and np.isfinite(run.params.flat).all()
     notes = [report.note for report in run.history[1:]]

@@ -1,4 +1,4 @@
-"""A plain module with Lightning's methods trains without Lightning, as in 0.2.0."""
+"""A plain module with Lightning's methods trains without Lightning."""
 
 import sys
 
@@ -41,7 +41,7 @@ def without_lightning(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "work", [{}, {"steps": 9}, {"full_batch": True}, {"proximal": 0.3, "learning_rate": 0.5}, {"trains": frozenset({"bias"})}]
+    "work", [{}, {"steps": 9}, {"full_batch": True}, {"proximal": 0.3, "lr_scale": 0.5}, {"trainable": frozenset({"bias"})}]
 )  # fmt: skip
 def test_training_and_evaluation_match_the_torch_learner(work):
     learner = Lightning(model=Classifier, batch_size=4, epochs=2)

@@ -64,28 +64,41 @@ def encode(table):
     return pd.get_dummies(table.frame[[*FEATURES]], columns=["code"], dtype=float)
 
 
+def _scale_as_agreed(table):
+    """Return the features of a model that imputes and standardizes the numbers itself. Indicators stay as they are."""
+    x = encode(table)
+    numbers = x[["x", "z"]]
+    x[["x", "z"]] = ((numbers - numbers.mean()) / numbers.std(ddof=0)).fillna(0.0)
+    return x.to_numpy(), x.to_numpy()
+
+
 def _standardize(table):
-    """Return the training and the prediction features, which impute the party's and the pooled mean."""
+    """Return the training and the prediction features of a driver, which impute the party's and the pooled mean."""
     x = encode(table)
     training = x.fillna(x.groupby(table.frame.site).transform("mean"))
     return [((rows - training.mean()) / training.std(ddof=0)).to_numpy() for rows in (training, x.fillna(x.mean()))]
 
 
-def _descend(target, table):
+def _descend(target, table, scale=_scale_as_agreed):
     """Run full-batch gradient descent on the pooled table in PyTorch, from zero."""
     import torch
 
-    training, new = map(torch.tensor, _standardize(table))
+    training, new = map(torch.tensor, scale(table))
     model, y = _make_torch(1 if target == "amount" else 2).double(), torch.tensor(table.frame[target].to_numpy())
+    center, spread = (y.mean(), y.std(correction=0)) if target == "amount" else (0, 1)
     optimizer, w = torch.optim.SGD(model.parameters(), RATE), torch.tensor(table.weights / table.weights.sum())
     for _ in range(STEPS):
         optimizer.zero_grad()
         output = model(training)
-        losses = (output[:, 0] - y) ** 2 if target == "amount" else -output.log_softmax(1)[range(len(y)), y]
+        losses = (
+            (output[:, 0] - (y - center) / spread) ** 2
+            if target == "amount"
+            else -output.log_softmax(1)[range(len(y)), y]
+        )
         (w @ losses).backward()
         optimizer.step()
     output = model(new).detach()
-    return {"prediction": output[:, 0] if target == "amount" else output.softmax(1)[:, 1]}
+    return {"prediction": center + spread * output[:, 0] if target == "amount" else output.softmax(1)[:, 1]}
 
 
 def _make_torch(outputs=2):
@@ -138,7 +151,7 @@ for _name in LEARNERS:
         partial(_run, partial(_plan_fedsgd, _name), _target),
         partial(_descend, _target),
         1e-4,
-        _GRADIENT_DESCENT | _RAW_TARGET,
+        _GRADIENT_DESCENT,
     )
 
 
@@ -151,7 +164,7 @@ SUBJECTS["driver"] = Subject(
     ("protocols:driver", "learners:softmax"),
     (*FEATURES, "event"),
     partial(_run, _plan_driver, "event"),
-    partial(_descend, "event"),
+    partial(_descend, "event", scale=_standardize),
     1e-4,
     _GRADIENT_DESCENT | _RAW_TARGET,
 )
@@ -168,7 +181,7 @@ def _run_sklearn(table, folder):
 def _fit_sklearn(table):
     from sklearn.linear_model import LogisticRegression
 
-    training, new = _standardize(table.assign(site="north"))
+    training, new = _scale_as_agreed(table)
     weights = table.weights / table.weights.mean()
     fit = LogisticRegression(tol=1e-8, max_iter=500).fit(training, table.frame.event, weights)
     return {"prediction": fit.predict_proba(new)[:, 1]}

@@ -43,9 +43,9 @@ APPLIED_BY_SOURCE = """
 CHECKED_AS = {"exposure": "weight", "x_test": "test", "y_test": "test"}
 APPLIED_BY_RUNTIME = {
     hs.Plan: "checkpoints protocol seed name purpose data privacy files published_constructions_only code bundle cohort variables target targets features study"
-    " labels optional_columns embeddings embed_whole adapted_parts rehearses_sandbox learned_codebook require_same_classes preparation defaults",
+    " labels optional_columns embeddings embed_whole adapted_parts learned_codebook require_same_classes preparation defaults is_resolved",
     DataSpec: "source seed options roles folder sites",
-    Simulation: "workers on gpus threads faults devices baselines on_failure checkpoint_every keep_checkpoints record"
+    Simulation: "workers backend gpus threads faults devices baselines on_failure checkpoint_every keep_checkpoints record"
     " digest attacks programs baseline_parties attack_controls resume_despite emulate_secure_sums node",
 }
 CHECKED_ELSEWHERE = {
@@ -180,7 +180,9 @@ def make_plan(learner, **settings):
 
 @pytest.mark.parametrize(("options", "learner", "message"), UNSUPPORTED)
 def test_simulator_and_node_reject_an_unsupported_option(options, learner, message, table):
-    plan, source = make_plan(learner), f"csv:{table}?{options}&party=site&ids=id"
+    # By default the model would impute, so that the learner never meets a gap.
+    plan = make_plan(learner, preparation={"missing": "keep"} if "missing" in options else {})
+    source = f"csv:{table}?{options}&party=site&ids=id"
     dataset = hs.data.load(source)
     for data in (dataset, hs.data.from_parties({f"p{party}": dataset for party in range(PARTIES)})):
         with pytest.raises(ConfigError, match=message):
@@ -263,15 +265,15 @@ def test_harmless_settings_that_are_unused_warn(table):
 @pytest.mark.parametrize(
     ("codec", "settings", "rule", "warns"),
     [
-        ("top_k", {"share": 0.05}, "median", True),
-        ("top_k", {"share": 0.05}, "trimmed_mean", True),
+        ("top_k", {"fraction": 0.05}, "median", True),
+        ("top_k", {"fraction": 0.05}, "trimmed_mean", True),
         ("quantize", {"bits": 2}, "bulyan", True),
         ("soteria", {}, "meamed", True),
         ("signsgd", {}, "krum", True),
         ("signsgd", {}, "median", False),
-        ("top_k", {"share": 0.05}, "geometric_median", False),
-        ("top_k", {"share": 0.05}, "multi_krum", False),
-        ("random_k", {"share": 0.1}, "median", False),
+        ("top_k", {"fraction": 0.05}, "geometric_median", False),
+        ("top_k", {"fraction": 0.05}, "multi_krum", False),
+        ("random_k", {"fraction": 0.1}, "median", False),
         ("quantize", {}, "median", False),
     ],
 )

@@ -31,7 +31,7 @@ def tilted_fedavg(rounds: int, exponents: Any, weights: Any) -> Vector:
 def test_term_weights_clients_by_exponential_loss(aggregation: Any) -> None:
     secure = aggregation != hs.mean()
     actual = model(run(hs.TERM(**settings(tilt=0.8)), DATA, aggregation=aggregation))
-    expected = tilted_fedavg(6, lambda losses: 0.8 * losses[-1], np.ones(5) if secure else np.array(SIZES))
+    expected = tilted_fedavg(6, lambda losses: 0.8 * losses[-1], np.array(SIZES))
     np.testing.assert_allclose(actual, expected, atol=1e-3 if secure else 1e-9)
 
 

@@ -122,7 +122,7 @@ def test_survives_dropouts_requires_error_to_name_a_party() -> None:
         except QuorumNotReached:
             raise QuorumNotReached("too few", party=me.name) from None
 
-    hidden = hs.Plan(Intercepted(make_plan(rounds=1).protocol, vague), HONEST)
+    hidden = hs.Plan(Intercepted(make_plan(rounds=1, quorum=0.5).protocol, vague), HONEST)
     with pytest.raises(AssertionError, match="the error names none of them"):
         laws.survives_dropouts(hidden, DATA, 2, assert_quorum)
 

@@ -147,8 +147,8 @@ def test_server_cannot_choose_groups_of_large_cohort(monkeypatch):
 
 
 @pytest.mark.parametrize("name", SUMS)
-def test_client_with_old_signature_label_is_excluded_with_upgrade_hint(name):
-    class FormerParty:
+def test_client_with_another_signature_label_is_excluded(name):
+    class MislabellingParty:
         def __init__(self, party):
             self.party = party
 
@@ -159,7 +159,7 @@ def test_client_with_old_signature_label_is_excluded_with_upgrade_hint(name):
             return await self.party.sign(label.removesuffix("/2"), data)
 
     protocol = hs.FedAvg(rounds=1, cohort=5, deadline=60.0, evaluation=hs.Evaluation(parties=0))
-    mixed = Intercepted(protocol, lambda me, original: original(FormerParty(me) if me.name == "client-0" else me))
+    mixed = Intercepted(protocol, lambda me, original: original(MislabellingParty(me) if me.name == "client-0" else me))
     plan = hs.Plan(mixed, LeastSquares(), hs.clip(1.0) | getattr(hs, name)())
     run = hs.simulate(plan, regression((8,) * 5)).raise_if_failed()
-    assert run.metrics["contributors"] == 4 and "before 0.3" in run.history[-1].note
+    assert run.metrics["contributors"] == 4 and "client-0: invalid signature" in run.history[-1].note

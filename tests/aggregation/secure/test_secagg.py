@@ -47,7 +47,7 @@ from tests.aggregation.secure_sums import DATA, PLAIN, ROUNDING_ATOL, map_fields
 from tests.deployment.worker import cases
 from tests.deployment.worker.owner import Owner
 
-SECURE = hs.clip(1.0) | hs.secure_sum()
+SECURE = hs.clip(1.0) | hs.secure_sum(weights="uniform")
 RECEIVED: dict[str, set[type[Message]]] = {
     "server": {Keys, Shares, Masked, Witnessed, Opened},
     "client": {TrainTask, KeyRoster, Delivery, Survivors, Witnesses},
@@ -104,7 +104,9 @@ def test_differencing_two_sums_reveals_omitted_client() -> None:
 
 @pytest.mark.parametrize(("bits", "atol"), [(16, 3e-4), (24, 1e-6)])
 def test_fewer_bits_increase_quantization_error(bits: int, atol: float) -> None:
-    laws.equals_oracle(plan(hs.clip(1.0) | hs.secure_sum(bits=bits)), DATA, train_model(PLAIN), atol=atol)
+    laws.equals_oracle(
+        plan(hs.clip(1.0) | hs.secure_sum(bits=bits, weights="uniform")), DATA, train_model(PLAIN), atol=atol
+    )
 
 
 @pytest.mark.slow
@@ -262,7 +264,7 @@ def test_client_releases_no_shares_to_malicious_server(attack: str) -> None:
     ids=["model", "shared vectors", "quorum"],
 )
 def test_equivocation_prevents_common_sum(change: Any) -> None:
-    protocol = hs.Scaffold(rounds=1, cohort=5, deadline=10.0, evaluation=hs.Evaluation(parties=0))
+    protocol = hs.Scaffold(rounds=1, cohort=5, quorum=0.5, deadline=10.0, evaluation=hs.Evaluation(parties=0))
     malicious = tampered(protocol, tamper(TrainTask, change, to="client-0"))
     run = hs.simulate(hs.Plan(malicious, hs.learners.Linear(optimizer=hs.SGD(0.1)), SECURE), DATA)
     # An honest aggregator rejects these keys. If a malicious one forwarded them, each client would reject them.

@@ -4,7 +4,7 @@ A case that matches an entry must have no effect, so an entry cannot outlive its
 """
 
 EXCEPTIONS = {
-    "protocols:align:split_key": "this PSI holds out no rows; tests/vertical/linear/test_bands.py has a split by ID",
+    "protocols:psi:split_key": "this PSI holds out no rows; tests/vertical/linear/test_bands.py has a split by ID",
     "learners|torch|mlp:*:engine": "the engines compute the same update, and differ only in speed",
     "learners|torch:*:channels_last": "it changes only speed and rounding; tests/learners/test_channels_last.py has its effect",
     "mlp:*:non_negative": "these scenarios predict classes; see tests/starter/test_outputs.py",

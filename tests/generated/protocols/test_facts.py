@@ -19,6 +19,7 @@ from hansa.deployment.store.tables.runs import decode_description
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.deployment.wire.worker_messages import Described
 from hansa.deployment.worker.description import _summarize_role
+from hansa.migrations.home.summaries import complete_summary
 from tests.generated.protocols.recipes import NAMES, get_recipe, write_plan
 
 
@@ -95,10 +96,10 @@ def test_summary_stored_by_an_earlier_release_is_completed(name):
     learners = [] if name == "analysis" else [hs.learners.Softmax()]
     summary = summary_of(hs.Plan(build(name), *learners))
     safeguards = structs.replace(summary.safeguards, draws_fresh_batches=False, noise_bounds_persons=False)
-    stored = Described("", name, structs.replace(summary, safeguards=safeguards), {}, {})
+    stored = structs.replace(summary, safeguards=safeguards)
 
-    assert stored.summary != summary
-    assert decode_description(encode(stored)).summary == summary
+    assert stored != summary
+    assert complete_summary(stored) == summary
 
 
 @pytest.mark.slow

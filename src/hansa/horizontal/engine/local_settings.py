@@ -7,13 +7,12 @@ A default therefore always counts as not set, and a user who did write it out is
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import fields
-from functools import wraps
 from typing import Any, NamedTuple, TypeVar
 
 from hansa.core.capabilities import Requirements, get_capabilities
 from hansa.core.capabilities.setting_conflicts import resolve_overrides
 from hansa.core.learner import Learner
+from hansa.core.stated_settings import get_stated_names
 
 Kind = TypeVar("Kind", bound=type)
 
@@ -36,20 +35,7 @@ def defers_to_learner(**settings: str) -> Callable[[Kind], Kind]:
     """
 
     def decorate(kind: Any) -> Any:
-        stand_ins = [_StandIn(name, getattr(kind, name), setting) for name, setting in settings.items()]
-        field_count = sum(field.init for field in fields(kind))
-        generated_init = kind.__init__
-
-        @wraps(generated_init)
-        def init(self: Any, *args: Any, **kwargs: Any) -> None:
-            generated_init(self, *args, **kwargs)
-
-            # dataclasses.replace passes every field, whether or not the user wrote it.
-            is_copy = len(kwargs) == field_count
-            object.__setattr__(self, "_written_fields", frozenset(() if is_copy else kwargs))
-
-        kind.__init__ = init
-        kind._stand_ins = stand_ins
+        kind._stand_ins = [_StandIn(name, getattr(kind, name), setting) for name, setting in settings.items()]
         return kind
 
     return decorate
@@ -73,13 +59,10 @@ def select_changed(protocol: Any) -> dict[str, Any]:
 
 def select_restated(protocol: Any) -> dict[str, Any]:
     """Return the fields of :func:`defers_to_learner` whose default the user wrote out, by the learner's names."""
-    written = protocol._written_fields
-    if not written:
-        return {}
-
+    written = get_stated_names(protocol) or ()
     return {
         setting: default
-        for field, default, setting in protocol._stand_ins
+        for field, default, setting in getattr(protocol, "_stand_ins", ())
         if field in written and getattr(protocol, field) == default
     }
 

@@ -167,9 +167,6 @@ class Synchronous(ValuesClients):
     attribution: Attribution | None = None
     allowance: Allowance | None = field(default=None, repr=False, metadata={ASIDE: True})
 
-    _written_fields = frozenset[str]()
-    """The settings that the user wrote out, if the class has the decorator ``defers_to_learner``."""
-
     def shared_requirements(self) -> Sequence[Requirements]:
         data_options = [*TRAINING_OPTIONS, "test", "inputs.history"]
         if self.retrain:
