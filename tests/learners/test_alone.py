@@ -13,7 +13,7 @@ from hansa.horizontal import PersonalizationBaselines
 from hansa.learners.alone import grow_alone, train_alone
 
 KEY = Key.root(0)
-TREES = hs.learners.BoostedTrees(max_depth=2, learning_rate=0.5, min_samples_leaf=5)
+TREES = hs.learners.BoostedTrees(max_depth=2, learning_rate=0.5, min_samples_leaf=5, colsample_bynode=1.0)
 
 
 def make_rows(classes, rows=200):
