@@ -62,13 +62,15 @@ def test_exported_trees_accept_unscaled_features(tmp_path: Path) -> None:
     table = np.round(RNG.normal(size=(150, 2)) * [3.0, 900.0] + [5.0, 4000.0], 1)
     lines = [f"{a},{b},{int(a / 3 + b / 900 > 6.2)}" for a, b in table]
     (tmp_path / "table.csv").write_text("\n".join(["age,income,late", *lines]))
-    data = hs.data.load(f"csv:{tmp_path / 'table.csv'}?target=late&standardize=global").partition(
+
+    # Trees get no global standardization, so the scaling comes from a codebook.
+    codebook = {"age": {"mean": 5.0, "deviation": 3.0}, "income": {"mean": 4000.0, "deviation": 900.0}}
+    data = hs.data.load(f"csv:{tmp_path / 'table.csv'}?target=late", codebook=codebook).partition(
         hs.data.IID(), parties=2
     )
     plan = hs.Plan(
         hs.FederatedGBDT(rounds=3, bagging=True, reveal_histograms=True),
         BoostedTrees(max_depth=2, max_bins=8, learning_rate=0.5),
-        preparation={"standardize": "global"},  # trees get no scaling by default
     )
     hs.simulate(plan, data, folder=tmp_path / "run").raise_if_failed()
     saved = hs.read_run(tmp_path / "run")
@@ -79,14 +81,8 @@ def test_exported_trees_accept_unscaled_features(tmp_path: Path) -> None:
     export(saved, tmp_path / "trees.txt")
     lightgbm_predicted = lightgbm.Booster(model_file=tmp_path / "trees.txt").predict(table)
     np.testing.assert_allclose(lightgbm_predicted, predicted, rtol=1e-5)
-    scaled = (table - saved_recipe(tmp_path, "mean")) / saved_recipe(tmp_path, "deviation")
+    scaled = (table - [5.0, 4000.0]) / [3.0, 900.0]
     np.testing.assert_allclose(predicted, saved.learner.predict(saved.params, scaled), rtol=1e-5)  # type: ignore[attr-defined]
-
-
-def saved_recipe(folder: Path, name: str) -> Any:
-    from hansa.artifacts.prediction import read_schema
-
-    return np.array(read_schema(folder / "run")["recipe"][name])
 
 
 def test_non_tree_model_is_rejected_and_empty_ensemble_predicts_base_score() -> None:
