@@ -35,7 +35,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="nee
 
 PURPOSE = "Find out how cholesterol changes with age."
 STUDY = f"""\
-defaults = "0.5"
 name = "lipids"
 purpose = "{PURPOSE}"
 cohort.adults = "age >= 30"

@@ -42,7 +42,7 @@ def test_owner_approves_and_refuses(tmp_path: Path) -> None:
                 await asyncio.to_thread(owner.ask, f"/requests/{RUN}", method, body, **headers)
             assert (await asyncio.to_thread(owner.ask, "/requests/other", "POST", b"answer=approve"))[0] == 404
             assert [call for call in fake_node.calls if call != ("committed",)] == []
-            for answer in (b"answer=approve", b"answer=refuse&reason=ask+Zo%C3%AB%0D%0Afirst"):
+            for answer in (b"answer=approve", b"answer=reject&reason=ask+Zo%C3%AB%0D%0Afirst"):
                 assert (await asyncio.to_thread(owner.ask, f"/requests/{RUN}", "POST", answer))[0] == 303
             assert [call for call in fake_node.calls if call != ("committed",)] == [
                 ("approved", RUN),

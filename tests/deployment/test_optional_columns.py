@@ -29,11 +29,11 @@ LEARNERS = {
 
 def make_query(columns=("age", "lactate"), optional_columns=OPTIONAL, **settings):
     protocol = Analysis(query=Statistics(columns))
-    return hs.Plan(protocol, aggregation=hs.secure_sum(), defaults="0.5", optional_columns=optional_columns, **settings)
+    return hs.Plan(protocol, aggregation=hs.secure_sum(), optional_columns=optional_columns, **settings)
 
 
 def make_training(learner):
-    settings = f'defaults = "0.5"\ntarget = "died"\noptional_columns = {OPTIONAL}\nvariables.unit = "UPPER(ward)"'
+    settings = f'target = "died"\noptional_columns = {OPTIONAL}\nvariables.unit = "UPPER(ward)"'
     return hs.plan.parse(f'{settings}\naggregation = [{{ name = "secure_sum" }}]\n{LEARNERS[learner]}', {})[0]
 
 

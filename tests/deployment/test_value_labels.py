@@ -13,7 +13,7 @@ from tests.generated.disclosure.real_nodes import read_answer
 
 pytestmark = pytest.mark.slow
 
-WOMAN = 'defaults = "0.7"\nvariables.woman = "CASE WHEN sex = 2 THEN 1 ELSE 0 END"\naggregation = [{ name = "secure_sum" }]\n'
+WOMAN = 'variables.woman = "CASE WHEN sex = 2 THEN 1 ELSE 0 END"\naggregation = [{ name = "secure_sum" }]\n'
 
 
 def bind(paths):

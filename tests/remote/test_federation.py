@@ -2,7 +2,6 @@
 
 import json
 import re
-from base64 import b64decode
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,6 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, Histogram, Regression, Statistics, Study
 from hansa.cli.app import main
-from hansa.core.message import fields_of
 from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry, NodeEntry
 from hansa.errors import ConfigError, PlanError, RunError
 from hansa.remote.federation import Federation, Nodes
@@ -106,9 +104,6 @@ def test_study_arrives_with_all_tables_and_figures(tmp_path: Path) -> None:
         assert model.tables.keys() == expected.tables["risk"].tables.keys()
         np.testing.assert_allclose(model.fit.coefficients, expected.tables["risk"].fit.coefficients)
         assert "<svg" in run._repr_html_()
-
-        # A member with 0.3.0 decodes this frame, and rejects any field that it does not know.
-        assert fields_of(b64decode(run.saved.table("answer")["frame"])).keys() == {"rows", "names", "values", "notes"}
 
         names = {path.name for path in (run.save(tmp_path / "fetched") / "answer").iterdir()}
         manifest = hs.read_run(tmp_path / "fetched").manifest

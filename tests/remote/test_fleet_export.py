@@ -118,20 +118,17 @@ def test_tasks_do_not_carry_thousands_of_names(prefix, omitted, tmp_path):
     assert export.omitted_names == omitted
 
 
-@pytest.mark.parametrize(
-    "defaults", [pytest.param(None, marks=pytest.mark.filterwarnings("ignore:.*standardize=global")), "0.5"]
-)
-def test_every_party_scales_the_data_exactly_once(defaults, tmp_path):
-    """An app under an earlier plan scales its own inputs. Virtual devices and the hub's test set hold scaled ones."""
+def test_every_party_scales_the_data_exactly_once(tmp_path):
+    """A device's graphs scale its raw inputs, whereas the hub's test set holds scaled ones."""
     data = {"source": "csv:phones.csv?target=mode&party=phone&standardize=global"}
-    plan = hs.Plan.load(write_plan(tmp_path, defaults=defaults, data=data))
+    plan = hs.Plan.load(write_plan(tmp_path, data=data))
     export = export_model(plan, "the plan")
     params = export.params + np.arange(export.params.size) / 10
     scaled = load_data(plan).shard(0).train.x
     expected = plan.learner.predict(params, scaled)
 
-    assert export.graphs.describe().protocol == (2 if defaults else 1)
-    assert any("each app must impute and scale" in warning for warning in list_warnings(export)) == (not defaults)
+    assert export.graphs.describe().protocol == 2
+    assert not any("each app must impute and scale" in warning for warning in list_warnings(export))
 
     inputs = {"untrained": export.params, "graphs": Params.of(export.graphs.to_tensors())}
     at_hub = Exported(original={}, optimizer=plan.learner.optimizer, batch_size=4).with_files(inputs, {})
@@ -140,4 +137,4 @@ def test_every_party_scales_the_data_exactly_once(defaults, tmp_path):
     x, *_ = PlanDevices(plan).get_data(0).examples(export.graphs.interface)
     on_device = LocalModel(ModelGraphs(export.graphs), params.flat, LocalTraining("sgd", (0.1,)), "run", 0)
     np.testing.assert_allclose(on_device.predict(x), expected, atol=1e-5)
-    assert np.array_equal(x, scaled) == (not defaults)
+    assert not np.array_equal(x, scaled)

@@ -32,6 +32,7 @@ from hansa.config.toml import PLAN_FORMAT, Lines, tables_of
 from hansa.core.learner import Learner
 from hansa.core.pipeline_typing import compose
 from hansa.core.protocol import Protocol, get_protocol_facts
+from hansa.core.stated_settings import set_stated_names
 from hansa.core.study import STUDY_KEYS, parse_study
 from hansa.core.study.labels import separate_labels
 from hansa.errors import ConfigError, PlanError, nearest
@@ -140,6 +141,10 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
         note("protocol", "a plan needs a [protocol] table")
 
     protocol = values.get("protocol")
+    if isinstance(protocol, Protocol) and NON_DEFAULT in document:
+        # A run's own plan spells out every setting, but a hub adapts only a deadline or a quorum that nobody chose.
+        set_stated_names(protocol, [setting for setting in schema.write(protocol) if setting != "name"])
+
     has_driver = isinstance(protocol, Protocol) and bool(protocol.driver)
     values |= _parse_learner(document, folder, note, has_driver=has_driver)
 

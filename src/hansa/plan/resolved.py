@@ -16,6 +16,7 @@ from hansa.config.toml import PLAN_FORMAT, tables_of, to_toml
 from hansa.errors import ConfigError
 
 NON_DEFAULT: Final = "non_default"
+_MARKS: Final = ("format", NON_DEFAULT)
 _COMPONENT_TABLES: Final = ("protocol", "learner", "aggregation", "data", "privacy")
 """The tables whose settings have classes, and so defaults."""
 
@@ -47,7 +48,7 @@ def mark_resolved(full: Mapping[str, Any], brief: Mapping[str, Any]) -> dict[str
 
 def omit_defaults(tables: Mapping[str, Any]) -> dict[str, Any]:
     """Return a resolved plan's tables without its marks, and without the settings that have their default."""
-    settings = {key: value for key, value in tables.items() if key not in ("format", NON_DEFAULT)}
+    settings = {key: value for key, value in tables.items() if key not in _MARKS}
     paths = tables.get(NON_DEFAULT)
     if not isinstance(paths, list):
         return settings
@@ -64,6 +65,14 @@ def shorten(text: str) -> str:
     try:
         return to_toml(omit_defaults(tables_of(text)))
     except ConfigError, AttributeError, TypeError:  # `to_toml` expects a plan's types, and no dates
+        return text
+
+
+def remove_marks(text: str) -> str:
+    """Return a resolved plan's text with every setting, but without its marks. A damaged text is returned as it is."""
+    try:
+        return to_toml({key: value for key, value in tables_of(text).items() if key not in _MARKS})
+    except ConfigError, AttributeError, TypeError:
         return text
 
 

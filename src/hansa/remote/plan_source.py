@@ -32,6 +32,7 @@ from hansa.plan.checkpoints import add_implied, check_checkpoints
 from hansa.plan.deadlines import find_deadline
 from hansa.plan.fleet_services import WRITE_EXPORT
 from hansa.plan.plan import pin_checkpoints
+from hansa.plan.resolved import NON_DEFAULT
 from hansa.simulation.initial_model import save_bundle_model, save_initial_model
 from hansa.simulation.settings import Simulation, build_settings
 
@@ -222,6 +223,11 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
 
     if plan is not None and "format" not in table:
         table = _fill_defaults(table, plan)
+    elif (
+        plan is not None and NON_DEFAULT in table
+    ):  # a run's own plan.toml, which spells out the adaptable settings too
+        table = {key: value for key, value in table.items() if key != NON_DEFAULT}
+        table["protocol"] = _to_tables(plan)["protocol"]
     if checkpoints:
         table = {**table, "checkpoints": checkpoints}
     text = plans.to_toml(table)

@@ -91,6 +91,9 @@ def test_only_the_command_line_admits_code(tmp_path):
     assert "aggregators" in str(refusal) and "hansa approve abcdef --admit" in str(refusal)
 
     (refused,) = asyncio.run(handlers.list_refused(node)).runs
+    assert "train.py" in refused.plan
+    assert [word for word in ("format", "non_default", "deadline") if word in refused.plan] == []
+
     with pytest.raises(ConfigError, match="only on the node's machine"):
         asyncio.run(handlers.accept_change(node, AcceptChange(offer.run, refused.change.digest), "a console user"))
     assert file.read_text() == NODE

@@ -48,7 +48,6 @@ trainer.model.save_pretrained("adapter")
 """
 PLAN = """name = "notes"
 code = "."
-defaults = "0.5"
 protocol = { name = "fedavg", rounds = 2, cohort = 3 }
 learner = { name = "script", program = "train.py", args = ["--lr", "0.001"] }
 aggregation = [{ name = "clip", clip_norm = 100.0 }, { name = "secure_sum" }]

@@ -68,9 +68,9 @@ def cached_model(tmp_path, monkeypatch):
     monkeypatch.delenv("HF_HUB_CACHE", raising=False)
 
 
-def write_project(tmp_path, edition, *, tables="", script=TRAIN):
+def write_project(tmp_path, *, tables="", script=TRAIN):
     write(tmp_path, {f"{site}/targets.json": json.dumps(rows) for site, rows in TARGETS.items()})
-    plan = f"""defaults = "{edition}"\n{FEDAVG}learner = {{ name = "script", program = "train.py" }}
+    plan = f"""{FEDAVG}learner = {{ name = "script", program = "train.py" }}
     data = {{ source = "folder:", sites = {{ node-0.path = "../node-0", node-1.path = "../node-1" }} }}
     {tables}"""
     return write(tmp_path / "project", {"train.py": script, "plan.toml": plan})
@@ -78,7 +78,7 @@ def write_project(tmp_path, edition, *, tables="", script=TRAIN):
 
 def test_fine_tuning_in_the_sandbox_equals_plain_fedavg(bubblewrap, tmp_path, warned):
     script = TRAIN.replace("for task", f"{CHECK_CONFINED}for task")
-    project = write_project(tmp_path, "0.6", tables=f"[checkpoints]\n{LINE}", script=script)
+    project = write_project(tmp_path, tables=f"[checkpoints]\n{LINE}", script=script)
 
     expected = PRETRAINED
     for _ in range(2):
@@ -103,12 +103,10 @@ def test_fine_tuning_in_the_sandbox_equals_plain_fedavg(bubblewrap, tmp_path, wa
 
 def test_rehearsal_fails_with_the_line_to_add(bubblewrap, tmp_path):
     with pytest.raises(ProgramFailed, match=LINE):
-        hs.simulate(write_project(tmp_path, "0.6") / "plan.toml")
+        hs.simulate(write_project(tmp_path) / "plan.toml")
 
 
-@pytest.mark.parametrize(
-    ("edition", "tables"), [("0.5", ""), ("0.6", '[simulation.programs.train]\ncommand = ["python", "{entry}"]')]
-)
-def test_unconfined_simulation_completes_with_one_warning(tmp_path, warned, edition, tables):
-    hs.simulate(write_project(tmp_path, edition, tables=tables) / "plan.toml")
+def test_unconfined_simulation_completes_with_one_warning(tmp_path, warned):
+    tables = '[simulation.programs.train]\ncommand = ["python", "{entry}"]'
+    hs.simulate(write_project(tmp_path, tables=tables) / "plan.toml")
     assert warned.call_count == 1 and LINE in str(warned.call_args)

@@ -71,8 +71,9 @@ def test_default_dp_plan_runs_in_its_published_variant(tmp_path):
 
 
 def test_default_quorum_rises_only_if_the_run_could_not_start_with_it(tmp_path):
-    default = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax())
-    both = hs.Plan(hs.FedAvg(rounds=1, cohort=2, quorum=1.0), hs.learners.Softmax())
+    # The default quorum of most protocols already needs both parties of two, but Ditto's is a half.
+    default = hs.Plan(hs.Ditto(rounds=1, cohort=2), hs.learners.Softmax())
+    both = hs.Plan(hs.Ditto(rounds=1, cohort=2, quorum=1.0), hs.learners.Softmax())
 
     async def scenario():
         async with federation(tmp_path, iris(3), start=("node-1", "node-2")) as fed:

@@ -39,6 +39,5 @@ def make_facts(data: DataFacts, min_rows: int = 5) -> RunFacts:
         is_query=False,
         is_vertical=False,
         reports_metrics=True,
-        is_canonical=True,
         min_rows=min_rows,
     )

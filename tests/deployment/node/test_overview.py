@@ -12,9 +12,7 @@ from hansa.errors import PlanError
 from hansa.privacy.statement import statement
 from tests.deployment.node.reviews import ANALYSIS, FEDAVG, SECURE, flatten, make_facts, parse
 
-BOOSTING = (
-    'defaults = "0.5"\n[protocol]\nname = "boosting"\nreveal_histograms = true\n[learner]\nname = "boosted_trees"\n'
-)
+BOOSTING = '[protocol]\nname = "boosting"\nreveal_histograms = true\n[learner]\nname = "boosted_trees"\n'
 DATA = DataFacts("csv:table.csv", "", 200, ("age",), 0, {}, version="v1")
 USED_BEFORE = BudgetFacts(None, 0.0, 0.0, None, "", unbudgeted=3)
 
@@ -33,12 +31,16 @@ def list_warnings(sections):
     return [item.label for section in sections for item in section.items if item.tone]
 
 
-@pytest.mark.parametrize("text", [ANALYSIS, FEDAVG, BOOSTING])
-def test_ordinary_plan_warns_only_of_open_sums(tmp_path, text):
+@pytest.mark.parametrize(
+    ("text", "risk"),
+    [(ANALYSIS, "individual people"), (FEDAVG, "individual people"), (BOOSTING, "guess that person's outcome")],
+    ids=["analysis", "fedavg", "boosting"],
+)
+def test_ordinary_plan_warns_only_of_open_sums(tmp_path, text, risk):
     overview, folded = review(parse(tmp_path, text.replace("reveal_histograms = true", "") + SECURE))
     everything = " ".join(flatten(section, details=True) for section in overview + folded)
 
-    assert overview[-1].lead.startswith("The hub's operator") and "individual people" in overview[-1].lead
+    assert overview[-1].lead.startswith("The hub's operator") and risk in overview[-1].lead
     assert "The promise." in flatten(overview[-1]) and "Ask the submitter" in flatten(overview[-1])
     assert list_warnings(overview + folded) == []
     assert [word for word in ("Cox", "bagging", "XGBoost", "20%") if word in everything] == []
@@ -48,7 +50,7 @@ def test_ordinary_plan_warns_only_of_open_sums(tmp_path, text):
 @pytest.mark.parametrize("proposes_trees", [True, False])
 def test_first_screen_says_that_proposed_splits_leave_unmasked(tmp_path, proposes_trees):
     setting = f"propose_trees = {str(proposes_trees).lower()}"
-    text = BOOSTING.replace("0.5", "0.7").replace("reveal_histograms = true", setting)
+    text = BOOSTING.replace("reveal_histograms = true", setting)
     overview, _ = review(parse(tmp_path, text + SECURE))
 
     (outflow,) = [section for section in overview if section.title == "What leaves this site"]

@@ -46,7 +46,7 @@ def make_plan(learner="boosted_trees", more="", protocol="fedavg"):
     if learner == "boosted_trees":
         protocol = "boosting"
         more = f'max_depth = 2\n[[aggregation]]\nname = "secure_sum"\n{more}'
-    return f'defaults = "0.6"\n[protocol]\nname = "{protocol}"\nrounds = 3\n[learner]\nname = "{learner}"\n{more}'
+    return f'[protocol]\nname = "{protocol}"\nrounds = 3\n[learner]\nname = "{learner}"\n{more}'
 
 
 def write_sites(folder, classes=2, change_north=lambda table: table, **settings):
@@ -321,7 +321,7 @@ def test_only_the_guest_of_a_vertical_run_gets_a_comparison(tmp_path, protocol):
 
     async def scenario():
         async with start_sites(tmp_path, bindings) as fed:
-            plan, _ = hs.plan.parse(f'defaults = "0.6"\n[protocol]\n{protocol}', {})
+            plan, _ = hs.plan.parse(f"[protocol]\n{protocol}", {})
             view = await fed.end(await fed.submit(plan.to_toml(), roles=roles))
             assert view.status == "completed", view.cause
 

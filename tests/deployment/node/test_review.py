@@ -176,7 +176,7 @@ async def review_and_run(fed: Federation, text: str, **fields):
         assert hosts[fields["receiver"]] in sections["audience"].lead
         assert fields["receiver"] == "observer" or fields["discloses"] in flatten(sections["leaves"], details=True)
 
-    # The nodes have the defaults of release 0.3.0, and the log repeats what the owner was shown.
+    # The nodes trust the hub, and the log repeats what the owner was shown.
     assert "trust_hub = true" in flatten(sections["policy"])
     index = LogIndex()
     for record in records(home / "audit.log"):
@@ -210,6 +210,7 @@ async def check_horizontal(fed: Federation) -> None:
     assert "readable by their receiver" in text["leaves"] and "test examples" in text["leaves"]
     assert "the hub stores the model" in text["audience"]
     assert 'source = "sklearn:iris"' in list_plan_lines(plain)
+    assert not any(line.startswith(("format", "non_default", "deadline")) for line in list_plan_lines(plain))
 
     query, text = await review_and_run(fed, 'name = "ages"\n' + ANALYSIS + SECURE)
     assert "Columns of the query  age" in text["data"] and "ldl" not in text["data"] and "sick" not in text["data"]
@@ -261,7 +262,6 @@ def test_review_of_a_fleet_names_the_devices_and_the_risk_of_collusion(tmp_path:
         is_query=False,
         is_vertical=False,
         reports_metrics=False,
-        is_canonical=True,
         population="phones",
     )
     text = '[protocol]\nname = "fleet_statistics"\npopulation = "phones"\ncohort = 9\nmeans = { age = [0, 99] }\n'

@@ -20,6 +20,7 @@ from hansa.deployment.wire.data_shape import DataShape, shape_of
 from hansa.deployment.worker.data.binding import Binding, read
 from hansa.deployment.worker.data.loading import load as load_bound
 from hansa.deployment.worker.review.measuring import measure
+from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import DataError
 from hansa.learners import MLP, Linear, Softmax
 from hansa.plan import DataSpec, Plan, parse
@@ -126,7 +127,7 @@ def test_node_applies_plan_codebook_like_simulator(tmp_path: Path) -> None:
     assert parse(plan.to_toml(), {})[0] == plan
     simulated, bound = tables(tmp_path, plan)
     for index, binding in enumerate(bound.values()):
-        shard = load_bound(read(binding.plain(plan.codebook)), many=True)
+        shard = load_bound(read(add_plan_entries(binding.plain(plan.codebook), plan)), many=True)
         assert shard.train.x.tolist() == simulated.shard(index).train.x.tolist()
 
 

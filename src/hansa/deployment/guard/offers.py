@@ -86,7 +86,7 @@ from hansa.deployment.wire.reasons import (
 )
 from hansa.deployment.wire.releases import Hold
 from hansa.errors import ConfigError, HansaError, PolicyRefused
-from hansa.plan.resolved import shorten
+from hansa.plan.resolved import remove_marks, shorten
 from hansa.privacy.statement import Statement
 
 READING_NOTICE: Final = 20.0
@@ -259,7 +259,7 @@ class Offers:
             data=offer.data,
             state=run.state,
             reason=run.reason,
-            plan=offer.plan,
+            plan=remove_marks(offer.plan),
         )
 
         described = self._runs.described(run.run)

@@ -157,7 +157,7 @@ class RiskFacts(msgspec.Struct, frozen=True):
     bounds_persons: bool = False
 
 
-class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
+class RunFacts(msgspec.Struct, frozen=True):
     """The facts behind an approval, all derived on the node from the offer, its plan and ``node.toml``.
 
     Args:
@@ -176,7 +176,6 @@ class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
         scored_weights: the digest of the model that the plan only scores; otherwise empty.
         trained_run: the run in which this node helped to train that model; empty if it knows of none.
         other_weights, other_trained_run: the same two for a second model, with which the plan compares that one.
-        is_canonical: whether the offered text is the plan's canonical form, which has one line per setting.
         bundle: the digest of the code bundle that comes with the plan; empty for none.
         weaker_settings: the settings of the policy for this run that protect less than the safe defaults.
         population: the name of a fleet's devices; empty for any other run.
@@ -204,17 +203,15 @@ class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     is_query: bool
     is_vertical: bool
     reports_metrics: bool
-    is_canonical: bool
-    # A lambda keeps a released field in the encoding despite omit_defaults.
-    bundle: str = msgspec.field(default_factory=lambda: "")
-    weaker_settings: tuple[WeakerSetting, ...] = msgspec.field(default_factory=lambda: ())
-    population: str = msgspec.field(default_factory=lambda: "")
-    driver: str = msgspec.field(default_factory=lambda: "")
-    coordinator_key: str = msgspec.field(default_factory=lambda: "")
-    definitions: DefinitionFacts | None = msgspec.field(default_factory=lambda: None)
-    min_rows: int = msgspec.field(default_factory=lambda: 0)
-    requires_release: bool = msgspec.field(default_factory=lambda: False)
-    risks: RiskFacts | msgspec.UnsetType = msgspec.UNSET
+    bundle: str = ""
+    weaker_settings: tuple[WeakerSetting, ...] = ()
+    population: str = ""
+    driver: str = ""
+    coordinator_key: str = ""
+    definitions: DefinitionFacts | None = None
+    min_rows: int = 0
+    requires_release: bool = False
+    risks: RiskFacts | None = None
     scored_weights: str = ""
     trained_run: str = ""
     other_weights: str = ""
@@ -293,7 +290,6 @@ def collect_facts(
         other_trained_run=runs.find_trained_run(other_weights),
         is_vertical="guest" in roles,
         reports_metrics=reports_metrics,
-        is_canonical=offer.plan == plan.plan,
         bundle=plan.bundle,
         weaker_settings=tuple(list_weaker_settings(policy)),
         population=plan.population,

@@ -26,6 +26,7 @@ from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.reasons import DatasetNotBound, format_admit_command, split_refusal
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, MessageRefused
+from hansa.plan.resolved import remove_marks, shorten
 
 _MAX_LISTED: Final = 10
 _MAX_AGE: Final = 14 * 86400.0
@@ -109,12 +110,13 @@ def _describe_refusal(node: Node, run: str) -> RefusedRun | None:
     if not obstacles:
         return None
 
+    text = remove_marks(offer.plan) if plan is None else shorten(plan.plan)
     return RefusedRun(
         run=run,
         name=offer.name,
         submitter=offer.submitter,
         data=offer.data,
-        plan=offer.plan[:_MAX_PLAN_CHARS],
+        plan=text[:_MAX_PLAN_CHARS],
         purpose=plan.statement.purpose if plan and plan.statement else None,
         reasons=tuple(map(str, obstacles)),
     )
