@@ -23,8 +23,9 @@ data = {{ source = "site:", sites = {{ node-0 = {{ path = "/1" }}, node-1 = {{ p
 """
 MODEL = """
 import os, numpy as np
-with open({marker!r}, "a") as marker:
-    print(os.environ.get("HANSA_PARTY", "this process"), file=marker)
+if os.path.isdir(os.path.dirname({marker!r})):  # the sandbox of a simulation hides the folder
+    with open({marker!r}, "a") as marker:
+        print(os.environ.get("HANSA_PARTY", "this process"), file=marker)
 STEP = {step}
 def build():
     return {{"w": np.zeros(1, np.float32)}}

@@ -110,7 +110,7 @@ def test_settings_refuse_or_allow_a_bundle(tmp_path):
             run = await submit(fed, project)
             assert "initial model" in dict((await review(fed, run)).facts)["Approval"]
             fed.hub.runs.stop(run, "the test")
-            configure(replace(ENABLED, allow=(digest,)), code=("sha256:*",))
+            configure(replace(ENABLED, allow=(digest,)), allowed_imports=("sha256:*",))
             assert (await fed.end(await submit(fed, project))).status == "completed"
 
             with pytest.raises(ConfigError, match="digest mismatch"):
@@ -281,7 +281,7 @@ def test_script_applies_scaffold_over_a_hub(tmp_path):
 
 def test_arguments_need_approval_and_a_private_run_hands_over_its_final_model(tmp_path):
     plan = PLAN.replace('initial = "model:build"', 'initial = "model:build", args = ["{party}.npy", "cuda:0"]')
-    project = write_project(tmp_path, plan=plan + "privacy = { epsilon = 3 }\n")
+    project = write_project(tmp_path, plan=plan + 'privacy = { epsilon = 3, unit = "client" }\n')
     (project / "train.py").write_text(
         TRAIN + "import sys, numpy; numpy.save(sys.argv[1], client.get_final_model()['w'])"
     )
