@@ -101,7 +101,7 @@ def _fit_joined(family, guest, table):
 
 REGRESSIONS = {
     "vertical_regression": partial(vertical.VerticalRegression, **FAST_KEYS),
-    "mpc_regression": vertical.MPCRegression,
+    "mpc_regression": partial(vertical.MPCRegression, ridge=0.0),  # the oracle has no penalty
 }
 for _name, _make in REGRESSIONS.items():
     for _variant, _family, _guest in (*((family, family, ("z",)) for family in TARGETS), ("labels_only", "linear", ())):
