@@ -80,7 +80,7 @@ def test_mismatched_table_is_rejected(tmp_path: Path) -> None:
     for text, message in (
         ("age;site\n40;north\n", "no column 'dose', which the model needs"),
         ("age;site;dose\n40;west;1\n", "1 of 1 rows.*'west'"),
-        ("age;site;dose\n;north;1\n", "impute them or drop the rows"),
+        ("age;site;dose\n;north;1\n", "1 of 1 rows.*'age'"),
         ("age;site;dose\nold;north;1\n", "old"),
     ):
         (tmp_path / "new.csv").write_text(text)
@@ -144,7 +144,8 @@ def test_probabilities_match_sklearn(tmp_path: Path, capsys: pytest.CaptureFixtu
     (tmp_path / "train.csv").write_text(TABLE)
     data = hs.data.load(SOURCE.replace("train.csv", str(tmp_path / "train.csv"))).partition(hs.data.IID(), parties=3)
     for name, kind in (("sure", linear_model.LogisticRegression(max_iter=5)), ("ranks", linear_model.Perceptron())):
-        plan = hs.Plan(hs.FedAvg(rounds=2, cohort=3), hs.learners.Sklearn(kind))
+        # The estimator itself is the oracle, so it must read the table's own numbers.
+        plan = hs.Plan(hs.FedAvg(rounds=2, cohort=3), hs.learners.Sklearn(kind), preparation={"standardize": "none"})
         hs.simulate(plan, data, folder=tmp_path / name).raise_if_failed()
     run = hs.read_run(tmp_path / "sure")
     _, x, _ = inference_rows.read(tmp_path / "train.csv", data.recipe)

@@ -16,7 +16,7 @@ from tests.costs.meter import check_budget
 
 pytestmark = pytest.mark.slow
 
-STUDY = Study(target="ill", options=(("split_key", "auto"),))
+STUDY = Study(target="ill", options=(("missing", "keep"), ("split_key", "auto")))
 REQUEST = DataRequest(form="float64", is_horizontal=True, handles_gaps=True, study=STUDY)
 ROWS = 200_000
 

@@ -255,7 +255,7 @@ def load_at_node(tmp_path_factory):
 
 @pytest.mark.slow(except_for=["{6: ''}-drop-False"])
 @pytest.mark.parametrize("declared", [True, False])
-@pytest.mark.parametrize("missing", ["mean", "drop", "refuse"])
+@pytest.mark.parametrize("missing", ["mean", "drop", "error"])
 @pytest.mark.parametrize(
     "cells",
     [

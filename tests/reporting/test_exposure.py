@@ -1,6 +1,7 @@
 """A study that names its exposure opens with one table and one figure of it, in which no estimate goes missing."""
 
 from dataclasses import replace
+from importlib import import_module
 
 import numpy as np
 import pytest
@@ -39,7 +40,9 @@ def test_exposure_must_be_a_covariate():
 
 
 @pytest.mark.slow
-def test_table_has_the_estimates_of_statsmodels(tmp_path):
+def test_table_has_the_estimates_of_statsmodels(tmp_path, monkeypatch):
+    # New nodes would withhold the meta-analysis, which shows each site's estimate.
+    monkeypatch.setattr(import_module("hansa.simulation.simulate"), "choose_checker", lambda *_: None)
     smf = pytest.importorskip("statsmodels.formula.api")
     analyses = {
         "by sex": logistic("ill ~ treated + age", by="sex"),

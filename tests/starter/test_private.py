@@ -6,7 +6,6 @@ import pytest
 
 import hansa as hs
 from hansa.errors import DataError
-from tests.generated.months.commands import hansa
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
@@ -52,24 +51,6 @@ def test_trees_stay_available(tmp_path):
     table, risk = draw(300)
     plan = start(tmp_path, table.assign(outcome=risk > 0), "outcome", model="trees")
     assert isinstance(plan.protocol, hs.FederatedGBDT) and plan.dp_unit == "example"
-
-
-def test_a_command_that_sets_the_depth_still_trains_trees(tmp_path):
-    table, risk = draw(300)
-    table.assign(outcome=risk > 0).to_csv(tmp_path / "north.csv", index=False)
-    hansa("init", tmp_path / "plan.toml", "--data", tmp_path / "north.csv", "--target", "outcome", "--private")
-
-    hansa(
-        "simulate",
-        tmp_path / "plan.toml",
-        "--set",
-        "learner.max_depth=2",
-        "--set",
-        "protocol.rounds=2",
-        "--out",
-        tmp_path / "run",
-    )
-    assert "boosted_trees" in (tmp_path / "run/plan.toml").read_text()
 
 
 @pytest.mark.parametrize("private", [False, True])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -367,19 +367,23 @@ def apply_study(plan: Plan, data: FederatedData) -> FederatedData:
     if is_vertical(plan.protocol):  # `prepare_roles` has checked the options, since it sees all parties
         return data
 
-    unchanged = {"standardize": "none", "missing": "error", "split_key": NO_SPLIT_KEY}  # these suit any data
-    stated = [
-        option
-        for option, value in plan.preparation.items()
-        if value not in (AUTO, SITE_AND_CONTENT, unchanged.get(option))
-    ]
-    stated = [option for option in stated if option not in MODEL_SETTINGS]  # no reader applies them
+    stated = _list_stated_preparation(plan)
     if stated and not data.origin.study.options:
         raise DataError(f"[preparation] {stated[0]} needs a table source, such as csv: or a data frame; remove it")
 
     if data.origin.tables is not None:
         _require_prepared_columns(plan, map(data.origin.tables, range(min(len(data), MAX_SITES))))
     return data
+
+
+def _list_stated_preparation(plan: Plan) -> list[str]:
+    """Return the settings of ``[preparation]`` that only the reader of a table can carry out."""
+    unchanged = {"standardize": "none", "missing": "error", "split_key": NO_SPLIT_KEY}  # these suit any data
+    return [
+        option
+        for option, value in plan.preparation.items()
+        if value not in (AUTO, SITE_AND_CONTENT, unchanged.get(option)) and option not in MODEL_SETTINGS
+    ]
 
 
 def prepare_roles(plan: Plan, role_data: Mapping[str, FederatedData]) -> dict[str, FederatedData]:
@@ -605,14 +609,15 @@ def read_source(
     """Read a data source, resolving relative paths against the plan's folder."""
     source, options = _resolve_paths(plan, Address(source, options))
     options = add_plan_codebook(source, options, plan.codebook)
-    options = add_plan_study(source, options, DataRequest.of(plan, role).study)
 
-    if scratch is not None:
-        streamed = parquet_streaming.load(source, options, scratch, context)
-        if streamed is not None:
-            return Loaded(streamed, ReadReport())
+    # Complete numeric columns need none of the default preparation, and a stored partition keeps its split without keys.
+    if scratch is not None and not plan.study and not _list_stated_preparation(plan):
+        with suppress(DataError):  # the reader below handles gaps, and reports any other fault
+            streamed = parquet_streaming.load(source, options, scratch, context)
+            if streamed is not None:
+                return Loaded(streamed, ReadReport())
 
-    return read(source, options, context)
+    return read(source, add_plan_study(source, options, DataRequest.of(plan, role).study), context)
 
 
 def _resolve_paths(plan: Plan, address: Address) -> Address:

@@ -126,6 +126,11 @@ def fill_gaps(example: Examples) -> Examples:
     if isinstance(example, LocalData) or len(example.shape) != 1 or example.base[0].dtype.kind != "f":
         return example
 
+    # The base array may be a memory map of all parties' rows, which a copy would bring into memory.
+    base = example.base[0]
+    if base.dtype == np.float32 and isinstance(base, np.ndarray) and np.isfinite(base.sum(dtype=np.float64)):
+        return example
+
     filled = example.read_by(lambda x, _: np.nan_to_num(x).astype(np.float32, copy=False))
     filled.site = example.site
     return filled
