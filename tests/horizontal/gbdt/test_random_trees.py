@@ -52,10 +52,12 @@ def test_the_sums_have_the_noise_that_epsilon_needs(tmp_path, monkeypatch):
     write_sites(tmp_path)
     plan = load_plan(tmp_path, CLASSES, "max_depth = 8", rest=BUDGET + RANGE)
     noise = []
+    stds = set()
     fit_leaves = RandomTrees.fit_leaves
 
     def record(self, model, tree, sums, parties):
         noise.append(sums[tree.column >= 0])  # no row ends at an inner node
+        stds.add(self.compute_std(model))
         return fit_leaves(self, model, tree, sums, parties)
 
     monkeypatch.setattr(RandomTrees, "fit_leaves", record)
@@ -64,7 +66,11 @@ def test_the_sums_have_the_noise_that_epsilon_needs(tmp_path, monkeypatch):
     (claim,) = run.statement.dp
     expense = summary_of(parse(plan.to_toml(), {})[0]).expense
     assert (claim.epsilon, claim.delta) == (expense.epsilon, expense.delta) == (3.0, 1e-5)
-    std_per_party = np.std(noise) / np.sqrt(3)
+
+    # The calibration is tight, so the sampling error of a measured deviation would put it on either side of the budget.
+    (std_per_party,) = stds
+    standard_error = 1 / np.sqrt(2 * np.size(noise))
+    assert np.std(noise) / np.sqrt(3) == pytest.approx(std_per_party, rel=3 * standard_error)
     assert 1e-9 < gaussian_delta(std_per_party / np.sqrt(expense.answers), 3.0) <= 1e-5
 
 
