@@ -163,6 +163,6 @@ def test_clock_rollback_does_not_delay_runs(tmp_path: Path) -> None:
             fed.hub.runs.receive("node-1", Answer(run, 1, "pending", "asked"))
             fed.hub.runs.joining._decide(run)
             alarm = fed.hub.runs.run_events._timers[run]
-            assert alarm.when() - asyncio.get_running_loop().time() <= fed.hub.settings.limits.approval
+            assert alarm.when() - asyncio.get_running_loop().time() <= fed.hub.settings.limits.approval_timeout
 
     drive(scenario())

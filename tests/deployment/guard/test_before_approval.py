@@ -171,10 +171,11 @@ def test_slow_review_sends_nothing_and_takes_no_slot(tmp_path, monkeypatch):
 
 def test_every_problem_gives_one_refusal_that_counts_as_a_query(tmp_path, monkeypatch):
     policy = replace(ANYTHING, min_batch_size=4, max_queries={"*": 2})
-    ragged = FEDAVG + 'learner = { name = "softmax", batch_size = 31 }\n'  # the table has 32 training rows
+    ragged = FEDAVG + 'learner = { name = "softmax", batch_size = 39 }\n'  # the table has 40 rows
 
     async def scenario():
-        async with observed_node(tmp_path, monkeypatch, policy) as (fed, _, sent):
+        async with observed_node(tmp_path, monkeypatch, policy) as (fed, node, sent):
+            node.settings = replace(node.settings, data={DATA: replace(node.settings.data[DATA], test=0.0)})
             for plan in (MISSPELT, ragged, MISSPELT):
                 await fed.end(await fed.submit(plan, parties=["node-0"]))
             return [answer.reason for answer in sent]

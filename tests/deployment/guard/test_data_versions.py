@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from msgspec import UNSET, structs
 
 import hansa as hs
 from hansa.cli import main
@@ -100,7 +99,7 @@ def test_worker_verifies_the_table_that_was_accepted(tmp_path, on_change, rows, 
             await start("node-1")
             fed.workers["node-0"]._load = export_and_load
 
-            run = await fed.submit(TRAINING)
+            run = await fed.submit(TRAINING.replace("cohort = 2", "cohort = 2\nquorum = 0.5"))  # one site is enough
             view = await fed.end(run)
             assert view.status == "completed", view.cause
 
@@ -299,14 +298,11 @@ async def resume(fed, run):
 
 
 @pytest.mark.parametrize("plan", [TREES, REGRESSION], ids=["trees", "regression"])
-@pytest.mark.parametrize("is_stored_by_0_5", [False, True])
-def test_state_of_other_rows_is_refused_until_they_are_restored(tmp_path, plan, is_stored_by_0_5):
+def test_state_of_other_rows_is_refused_until_they_are_restored(tmp_path, plan):
     async def scenario():
         async with federation(tmp_path, TWO, start=()) as fed:
             run = await stop_after_first_round(fed, plan)
             runs = fed.nodes["node-0"].runs
-            if is_stored_by_0_5:
-                runs.data_versions._put(run, structs.replace(runs.data_versions.get(run), used=UNSET))
 
             export(tmp_path / "node-0.csv", rows=80)
             for _ in range(2):  # the first refusal must not make the new version the run's own

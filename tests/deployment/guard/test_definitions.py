@@ -309,6 +309,7 @@ def test_only_strong_noise_hides_the_size_of_a_training_cohort(tmp_path, epsilon
             'learner = { name = "softmax", batch_size = 8 }\n'
             f'privacy = {{ unit = "example", epsilon = {epsilon}, delta = 1e-6 }}\n'
             'codebook.ill.categories = ["0", "1"]\n'
+            'preparation.missing = "error"\n'
             f'cohort.oldest = "age >= {years}"\n'
         )
 

@@ -22,6 +22,8 @@ cohort = 1
 [learner]
 name = "softmax"
 dp_sgd = { noise_multiplier = 1.0 }
+[preparation]
+missing = "error"  # a codebook's range would scale the doses, by which the test knows the rows
 """
 
 

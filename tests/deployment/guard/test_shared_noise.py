@@ -73,7 +73,9 @@ def test_noise_at_the_hub_meets_epsilon_without_any_one_share(tmp_path, shares, 
 
     async def scenario():
         async with federation(tmp_path, data) as fed:
-            await fed.run(make_plan(rounds=ROUNDS).to_toml())
+            await fed.run(
+                make_plan(rounds=ROUNDS, budget={"evaluation_share": 0.0}).to_toml()
+            )  # the steps spend it all
 
     drive(scenario())
     assert len(received) == ROUNDS * STEPS
@@ -131,7 +133,7 @@ async def restart_node(fed):
 @pytest.mark.parametrize("stop_at", range(ROUNDS * (1 + STEPS)))
 def test_restart_at_each_sum_leaves_the_same_ledger(tmp_path, monkeypatch, received, stop_at, restart):
     ledgers = drive(run_with_stop(tmp_path, monkeypatch, stop_at, restart))
-    assert list(ledgers.values()) == [([(ROUNDS,)], 3.0)] * 3
+    assert list(ledgers.values()) == [([(ROUNDS + 1,)], 3.0)] * 3  # the rounds, and the final evaluation
 
     # A step that is repeated has the noise of its first time.
     assert len({total.tobytes() for total, _ in received}) == ROUNDS * STEPS

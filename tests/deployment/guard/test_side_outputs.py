@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from hansa.aggregation import Contribution
+from hansa.aggregation.statistics.agreed_scaling import SiteMoments
 from hansa.core.message import decode
 from hansa.core.protocol import Withdraw
 from hansa.deployment.guard.egress import NodeEgress
@@ -28,7 +29,10 @@ NOISE = """aggregation = [
 ]
 """
 QUERY = 'protocol = { name = "analysis", query = { name = "histogram", column = "dose", edges = [0.5] }%s }\n'
-CODEBOOK = 'codebook = { city.categories = ["ghent", "oslo"], label.categories = ["ill", "well"] }\n'
+CODEBOOK = 'codebook.city.categories = ["ghent", "oslo"]\ncodebook.label.categories = ["ill", "well"]\n'
+# Under DP-SGD, no site may fill a gap with its own mean. A plan gives a public range, or has such rows skipped.
+DOSE_RANGE = "codebook.dose.range = [0, 1]\n"
+NO_FILLING = 'preparation.missing = "error"\n'
 ROWS = [f"{number / 60},{('ghent', 'oslo')[number % 3 > 0]},{('ill', 'well')[number % 2]}" for number in range(60)]
 INVALID_ROWS = ["secret,oslo,ill", ",oslo,ill", "inf,oslo,ill", "0.5,secret,ill", "0.5,oslo,secret", "0.5,oslo,"]
 SAME_SIZE = [*ROWS[: -len(INVALID_ROWS)], *INVALID_ROWS]  # DP-SGD treats the size of a table as public
@@ -45,7 +49,7 @@ async def observed_node(folder, monkeypatch, policy=ANYTHING):
         send_control(self, message)
 
     def record(self, spec, sender, receiver, body):
-        message = decode(body.inline, (Contribution, SiteEvaluation, Withdraw))
+        message = decode(body.inline, (Contribution, SiteEvaluation, SiteMoments, Withdraw))
         is_update = isinstance(message, Contribution)
         sent.append((message.delta.shape, message.weight, dict(message.scalars)) if is_update else message)
         send(self, spec, sender, receiver, body)
@@ -74,8 +78,8 @@ async def observed_node(folder, monkeypatch, policy=ANYTHING):
 @pytest.mark.parametrize(
     ("plan", "neighbours"),
     [
-        (FEDAVG + DP_SGD + CODEBOOK, [SAME_SIZE]),
-        (FEDAVG + DP_SGD, [SAME_SIZE]),
+        (FEDAVG + DP_SGD + CODEBOOK + DOSE_RANGE, [SAME_SIZE]),
+        (FEDAVG + DP_SGD + NO_FILLING, [SAME_SIZE]),
         (QUERY % ", record_level_dp = { epsilon = 1.0 }" + CODEBOOK, [ROWS + INVALID_ROWS, ROWS[1:]]),
         (FEDAVG + 'learner = { name = "softmax" }\n' + NOISE + CODEBOOK, [ROWS + INVALID_ROWS, ["3e38,oslo,ill"]]),
     ],
@@ -101,18 +105,22 @@ def test_hub_receives_the_same_for_neighbouring_files(tmp_path, monkeypatch, pla
 def test_requested_client_metrics_are_reported(tmp_path, monkeypatch):
     async def scenario():
         async with observed_node(tmp_path, monkeypatch) as observe:
-            return await observe(FEDAVG.replace(" }", ", evaluation.parties_every = 1 }") + DP_SGD, ROWS * 3)
+            return await observe(
+                FEDAVG.replace(" }", ", evaluation.parties_every = 1 }") + DP_SGD + DOSE_RANGE, ROWS * 3
+            )
 
     assert any(isinstance(message, SiteEvaluation) and message.examples for message in drive(scenario())[2])
 
 
 def test_dp_withholds_error_texts_that_other_runs_report(tmp_path, monkeypatch):
+    learners = (DP_SGD + DOSE_RANGE, 'learner = { name = "softmax" }')
+
     def fail(*_):
         raise RunError("a row holds 'secret'")
 
     async def scenario():
         async with observed_node(tmp_path, monkeypatch) as observe:
-            return [await observe(FEDAVG + learner, ROWS) for learner in (DP_SGD, 'learner = { name = "softmax" }')]
+            return [await observe(FEDAVG + learner, ROWS) for learner in learners]
 
     monkeypatch.setattr("hansa.learners.numpy.learner.NetworkLearner.fit_many", fail)
     private, plain = map(repr, drive(scenario()))
@@ -124,7 +132,7 @@ def test_node_with_a_budget_needs_declared_names(tmp_path, monkeypatch):
 
     async def scenario():
         async with observed_node(tmp_path, monkeypatch, replace(ANYTHING, max_epsilon={"*": 9.0})) as observe:
-            return [await observe(text, ROWS) for text in (plan, plan + CODEBOOK)]
+            return [await observe(text, ROWS) for text in (plan, plan + CODEBOOK + DOSE_RANGE)]
 
     inferred, declared = drive(scenario())
     assert inferred[0] == "failed" and "ghent" not in repr(inferred)

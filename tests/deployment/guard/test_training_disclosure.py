@@ -16,6 +16,9 @@ from tests.deployment.federation import ANYTHING, drive, federation, rename_part
 pytestmark = pytest.mark.essential
 
 CHECKER = OutputChecker(5, DisclosureRules())
+HISTOGRAMS = "propose_trees = false"
+BAGGING = "bagging = true"
+PROPOSALS = ""  # the default
 PLAN = """
 aggregation = [{{ name = "clip", clip_norm = 1.0 }}, {{ name = "secure_sum" }}]
 [protocol]
@@ -49,7 +52,10 @@ def test_visits_of_one_patient_do_not_fill_a_leaf():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("scope", "protocol"), [("pooled", ""), ("site", ""), ("pooled", "bagging = true")])
+@pytest.mark.parametrize(
+    ("scope", "protocol"),
+    [("pooled", HISTOGRAMS), ("site", HISTOGRAMS), ("pooled", BAGGING), ("pooled", PROPOSALS), ("site", PROPOSALS)],
+)
 def test_boosting_does_not_isolate_the_oldest_patient(tmp_path, scope, protocol):
     age = np.append(np.arange(199) % 20 + 40.0, 97.0)
     table = hs.data.arrays(age[:, None], (age > 50).astype(int))
@@ -58,16 +64,16 @@ def test_boosting_does_not_isolate_the_oldest_patient(tmp_path, scope, protocol)
 
     async def scenario():
         async with federation(tmp_path, data, policy=policy) as fed:
-            run = await fed.submit(PLAN.format(protocol=protocol, leaf=1 if protocol else 5))
+            run = await fed.submit(PLAN.format(protocol=protocol, leaf=5 if protocol == HISTOGRAMS else 1))
             assert (await fed.end(run)).status == "completed"
             assert fed.model(run)["edges"].max() < 60
 
             notes = " ".join(event.text for event in await fed.events(run, "round"))
-            assert "merged" in notes
+            assert ("min_samples_leaf: 1 is raised to 10" if protocol == PROPOSALS else "merged") in notes
             assert "withheld" in notes
 
-            if not protocol:
-                refused = await fed.end(await fed.submit(PLAN.format(protocol="", leaf=1)))
+            if protocol == HISTOGRAMS:
+                refused = await fed.end(await fed.submit(PLAN.format(protocol=protocol, leaf=1)))
                 assert "min_samples_leaf" in repr(refused)
 
     drive(scenario(), 40)

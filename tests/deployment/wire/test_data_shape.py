@@ -17,8 +17,8 @@ from hansa.core.rng import Key
 from hansa.data import IID, ByColumn, arrays, load
 from hansa.data.federated import FederatedData
 from hansa.deployment.wire.data_shape import DataShape, shape_of
-from hansa.deployment.worker.data.binding import Binding, read
-from hansa.deployment.worker.data.loading import load as load_bound
+from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.review.measuring import measure
 from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import DataError
@@ -127,7 +127,7 @@ def test_node_applies_plan_codebook_like_simulator(tmp_path: Path) -> None:
     assert parse(plan.to_toml(), {})[0] == plan
     simulated, bound = tables(tmp_path, plan)
     for index, binding in enumerate(bound.values()):
-        shard = load_bound(read(add_plan_entries(binding.plain(plan.codebook), plan)), many=True)
+        shard = load_serialized(add_plan_entries(binding.plain(plan.codebook), plan), many=True)
         assert shard.train.x.tolist() == simulated.shard(index).train.x.tolist()
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import hansa as hs
@@ -23,7 +24,8 @@ def test_crash_after_every_report_of_every_party(name: str, tmp_path: Path) -> N
             assert model(after) == model(baseline), (party, n_reports)
             # Each message is sent exactly once.
             assert after.sent_counts == baseline.sent_counts, (party, n_reports)
-            assert [p.metrics for p in after.progress] == [p.metrics for p in baseline.progress], (party, n_reports)
+            metrics, expected = ([dict(p.metrics) for p in run.progress] for run in (after, baseline))
+            np.testing.assert_equal(metrics, expected, err_msg=f"{party}, after {n_reports} reports")
 
 
 @pytest.mark.slow(except_for=["fedavg"])
@@ -33,4 +35,4 @@ def test_baseline_matches_simulation(name: str) -> None:
     results: dict[str, Any] = dict(simulated.results)
     assert model(baseline) == {party: params.flat.tobytes() for party, params in results.items()}
     history = [(p.round, dict(p.metrics)) for p in baseline.progress]
-    assert history == [(r.round, dict(r.metrics)) for r in simulated.history]
+    np.testing.assert_equal(history, [(r.round, dict(r.metrics)) for r in simulated.history])  # NaN equals NaN
