@@ -67,7 +67,11 @@ def test_nodes_give_the_results_of_the_simulation(folder, monkeypatch):
         training,
         learner=hs.learners.Softmax(batch_size=32),
         privacy=hs.privacy.PrivacyBudget(epsilon=3.0, unit="example"),
-        codebook={"sex": {"categories": ["female", "male"]}, "disease": {"categories": ["no", "yes"]}},
+        codebook={
+            "age10": {"range": [-4, 5]},
+            "sex": {"categories": ["female", "male"]},
+            "disease": {"categories": ["no", "yes"]},
+        },
     )
     results = {}
 
