@@ -106,7 +106,7 @@ class Cluster:
         self.machines["hub"].wait_until_ready()
         for name, kind in (dict.fromkeys(NODES, "node") | {"ada": "submitter", "olga": "observer"}).items():
             self.hansa("hub", "invite", name, "--kind", kind, "--out", self.folder / f"{name}.token")
-            self.hansa(name, "join_timeout", self.folder / f"{name}.token")
+            self.hansa(name, "join", self.folder / f"{name}.token")
         for name in NODES:
             settings = {"data": get_bindings(self.folder, name), "policy": POLICY}
             (self.folder / name / "node.toml").write_text(plans.to_toml(settings))
