@@ -16,6 +16,8 @@ from hansa.core.learner import Learner
 from hansa.core.rng import Key
 from hansa.data import IID, ByColumn, arrays, load
 from hansa.data.federated import FederatedData
+from hansa.data.forms import convert_form
+from hansa.data.site.request import DataRequest
 from hansa.deployment.wire.data_shape import DataShape, shape_of
 from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.data.loading import load_serialized
@@ -126,9 +128,13 @@ def test_node_applies_plan_codebook_like_simulator(tmp_path: Path) -> None:
     plan = parse(PLAN.format(name="fedavg") + CODEBOOK, {})[0]
     assert parse(plan.to_toml(), {})[0] == plan
     simulated, bound = tables(tmp_path, plan)
+    simulated = convert_form(
+        simulated, DataRequest.of(plan).get_form_of(simulated)
+    )  # as a simulation does at its start
+
     for index, binding in enumerate(bound.values()):
         shard = load_serialized(add_plan_entries(binding.plain(plan.codebook), plan), many=True)
-        assert shard.train.x.tolist() == simulated.shard(index).train.x.tolist()
+        np.testing.assert_array_equal(shard.train.x, simulated.shard(index).train.x)
 
 
 @pytest.mark.slow
