@@ -329,7 +329,7 @@ def test_run_time_limit_persists_across_restarts(tmp_path: Path) -> None:
     async def scenario() -> None:
         now[0] = time.time()
         async with federation(tmp_path, TWO, clock=lambda: now[0], limits=limits) as fed:
-            run = await fed.submit(LONG)
+            run = await fed.submit(LONG.replace("cohort = 2", "cohort = 2\nquorum = 0.5"))  # it outlasts the node
             await fed.until(lambda: current_round(fed, run) >= 1, "the run starts")
 
             async def remaining_time() -> float:

@@ -146,8 +146,10 @@ def test_both_models_are_scored_on_the_rows_that_the_run_held_out(tmp_path, monk
 
 def test_comparison_is_made_once_on_request_and_stays_at_the_site(tmp_path, monkeypatch, capsys):
     trainings = spy(monkeypatch, worker, "train_alone")
+    loads = spy(monkeypatch, loading, "load")
 
     async def scenario(owner):
+        (in_run,) = [shard for (binding, *_), shard in loads if binding.source.endswith("north.csv")]
         assert not trainings and not (owner.home / "comparisons").exists()
         sent = summary(owner.node.audit.path)
         monkeypatch.setattr("hansa.deployment.client.credentials_at", lambda _: owner.node.credentials)
@@ -158,7 +160,7 @@ def test_comparison_is_made_once_on_request_and_stays_at_the_site(tmp_path, monk
         alone = json.loads(capsys.readouterr().out)["own_comparison"]["result"]["alone"]["metrics"]["roc_auc"]
 
         assert len(trainings) == 1
-        assert f"AUC {alone:.4f}" in printed and "50 held-out rows of this site" in printed
+        assert f"AUC {alone:.4f}" in printed and f"{len(in_run.test)} held-out rows of this site" in printed
         page = (tmp_path / "first" / "report.html").read_text()
         assert f"AUC {alone:.4f}" in page and "This comparison is local" in page
 
@@ -336,5 +338,7 @@ def test_only_the_guest_of_a_vertical_run_gets_a_comparison(tmp_path, protocol):
     own, folder = drive(scenario())
 
     assert own.state == "done", own.reason
-    assert own.result.verdict == "better" and "on 520 rows" in own.result.notes[1]
+    held_out = own.result.alone.rows  # a hash of each ID holds out about a fifth of the 400 common rows
+    assert 60 < held_out < 100
+    assert own.result.verdict == "better" and f"on {600 - held_out} rows" in own.result.notes[1]
     assert "600 (66.6%)" in (folder / "report.html").read_text()
