@@ -107,7 +107,9 @@ def test_machine_without_peft_says_so_before_any_approval(tmp_path, monkeypatch)
     allowing = replace(ANYTHING, allowed_imports=("hf:/models/base",), approval="manual")
 
     async def scenario():
-        async with federation(tmp_path, TWO, hub=HubSettings(policy=HubPolicy(allowed_imports=allowing.code))) as fed:
+        async with federation(
+            tmp_path, TWO, hub=HubSettings(policy=HubPolicy(allowed_imports=allowing.allowed_imports))
+        ) as fed:
             with pytest.raises(ConfigError, match="'lora' extra, which the hub lacks"):
                 await fed.submit(LORA)
 

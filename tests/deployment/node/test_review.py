@@ -176,8 +176,8 @@ async def review_and_run(fed: Federation, text: str, **fields):
         assert hosts[fields["receiver"]] in sections["audience"].lead
         assert fields["receiver"] == "observer" or fields["discloses"] in flatten(sections["leaves"], details=True)
 
-    # The nodes trust the hub, and the log repeats what the owner was shown.
-    assert "trust_hub = true" in flatten(sections["policy"])
+    # The nodes have a lenient policy, and the log repeats what the owner was shown.
+    assert "published_constructions_only = false" in flatten(sections["policy"])
     index = LogIndex()
     for record in records(home / "audit.log"):
         index.add(record.kind, record.time, record.fields)
