@@ -98,6 +98,7 @@ def test_launcher_that_gives_no_list_does_not_block_the_request(tmp_path, monkey
 LORA = """
 protocol = { name = "fedavg", rounds = 1, cohort = 2 }
 learner = { name = "torch", model = { name = "lora", base = "hf:/models/base", classes = 3 } }
+checkpoints = {}  # the policies admit the model by its path, so it needs no digest
 """
 
 
