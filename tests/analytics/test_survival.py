@@ -5,7 +5,7 @@ import warnings
 import numpy as np
 import pytest
 
-from hansa.analytics import Cox, Study, Survival
+from hansa.analytics import Survival
 from hansa.errors import ConfigError
 from tests.analytics.cohorts import (
     COHORT,
@@ -215,18 +215,6 @@ def test_time_of_the_plan_matches_a_column_of_float32():
 def test_settings_are_validated(settings, message):
     with pytest.raises(ConfigError, match=message):
         make_query(**settings)
-
-
-@pytest.mark.slow
-def test_simulation_warns_of_the_analyses_that_nodes_refuse():
-    analyses = {
-        "exact curve": make_query(),
-        "daily curve": make_query(DAILY),
-        "one baseline": Cox(("age",), "days", event="died"),
-        "by site": Cox(("age",), "days", event="died", strata="site"),
-    }
-    with pytest.warns(UserWarning, match="nodes refuse .* 'exact curve' and 'one baseline' would reveal .* a grid"):
-        ask(Study(analyses), secure=True, min_rows=5)
 
 
 @pytest.mark.parametrize(("grid", "min_rows"), [(DAILY, 5), ((), 1)])

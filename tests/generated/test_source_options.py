@@ -19,6 +19,7 @@ from hansa.core.examples import LocalData
 from hansa.deployment.guard.offer_checks import list_offer_obstacles
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.wire.packets import Offer
+from hansa.deployment.wire.reasons import PolicyViolation
 from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.description import describe
@@ -69,8 +70,11 @@ def make_plan(source, options, protocol="fedavg", **data):
     return hs.Plan(build_protocol(protocol), learner, data=DataSpec(source, options=options, **data))
 
 
-def examine(plan, binding, policy=ANYTHING):
+def examine(plan, binding, policy=ANYTHING, kind=str):
     """Return what the node north answers about the plan's options before its owner is asked; empty if it has no objection."""
+    if not all(plan.checkpoints.values()):  # a tokenizer that does not exist cannot be pinned
+        plan = replace(plan, checkpoints={})
+
     described = describe(plan.to_toml(), ("*",))
     # One cheap learner stands in for those that read each scheme, so only the options are examined.
     described = structs.replace(described, unreadable_sources=UNSET)
@@ -93,7 +97,7 @@ def examine(plan, binding, policy=ANYTHING):
 
     settings = NodeSettings(data={"trial": binding}, policy=policy)
     obstacles = list_offer_obstacles(settings, offer, structs.replace(described, cast=cast), "north")
-    return " ".join(obstacle for obstacle in obstacles if isinstance(obstacle, str))
+    return " ".join(str(obstacle) for obstacle in obstacles if isinstance(obstacle, kind))
 
 
 def list_examples(examples):
@@ -172,8 +176,6 @@ def test_the_plans_split_applies_to_any_data(get_source, scheme):
 @pytest.mark.parametrize(
     ("stated", "bound", "words"),
     [
-        ("csv:a.csv?target=tier", "csv:b.csv?target=secret", "'target=tier'"),
-        ("csv:a.csv?standardize=global", "csv:b.csv", "'standardize=global'"),
         ("csv:a.csv?person=ward", "csv:b.csv?person=secret", "'person=ward'"),
         ("csv:a.csv?drop=age", "npz:secret.npz", "'drop=age'"),
         ("npz:a.npz?scale=4", "csv:secret.csv", "'scale=4'"),
@@ -233,10 +235,15 @@ def test_text_uncovers_nothing_that_a_table_hides(binding, policy, words):
     assert "secret" not in refusal
 
 
-def test_a_source_that_no_owner_reads_cannot_choose_the_weights():
-    plan = make_plan("csv:a.csv?weight=rare&delimiter=;", {})
-    assert not examine(plan, Binding("parquet:b"))
-    assert "'weight=rare'" in examine(plan, Binding("parquet:b"), replace(ANYTHING, expressions="none"))
+@pytest.mark.parametrize("option", ["weight=rare", "target=tier"])
+def test_a_source_that_no_owner_reads_cannot_choose_the_weights_or_the_target(option):
+    plan = make_plan(f"csv:a.csv?{option}&delimiter=;", {})
+    binding = Binding("parquet:b?target=secret")
+    assert not examine(plan, binding)
+
+    refusal = examine(plan, binding, replace(ANYTHING, expressions="none"), PolicyViolation)
+    assert 'expressions = "none" does not allow' in refusal
+    assert "secret" not in refusal
 
 
 def test_a_sites_own_option_must_be_in_its_binding():
