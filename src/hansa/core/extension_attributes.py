@@ -1,4 +1,7 @@
-"""Tell what a user's own learner, protocol, stage or query defines from what it inherits from Hansa's classes."""
+"""Tell what a user's own learner, protocol, stage or query defines from what it inherits from Hansa's classes.
+
+A *record* is what a component declares about itself through one method, such as its ``LearnerFacts``.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,13 @@ from typing import Any, Final
 from hansa.core.introspection import find_declaration
 from hansa.errors import ConfigError
 
-_BASE_PACKAGES: Final = ("hansa.", "abc", "typing", "builtins")
+_BASE_PACKAGES: Final = ("hansa", "abc", "typing", "builtins")
 
 
 def defines(component: object, name: str) -> bool:
     """Return whether one of the component's classes outside Hansa defines the attribute."""
-    return any(name in vars(kind) for kind in type(component).__mro__ if not kind.__module__.startswith(_BASE_PACKAGES))
+    own_classes = [kind for kind in type(component).__mro__ if kind.__module__.partition(".")[0] not in _BASE_PACKAGES]
+    return any(name in vars(kind) for kind in own_classes)
 
 
 def find_own_record[Record](component: object, method: str, kind: type[Record]) -> Record | None:

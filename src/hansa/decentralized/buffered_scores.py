@@ -1,4 +1,7 @@
-"""The form in which the first peer's state holds an evaluation that has arrived before its round is reported."""
+"""The form in which the first peer's state holds an evaluation that has arrived before its round is reported.
+
+It is a flat mapping of metrics, because that is the format of the peers' stored states.
+"""
 
 from __future__ import annotations
 

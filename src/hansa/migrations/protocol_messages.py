@@ -3,8 +3,8 @@
 - A query's state said which release all machines had, and the layout of its sums depended on that. Only the layout of 0.8.0
   is still in use. A state of that release therefore gets today's layout number. Any other keeps its own, so that its query
   starts again when the run is resumed.
-- A site's evaluation was sent as ``Scores`` if it had nothing but metrics. It is now always a ``SiteEvaluation``, for which
-  the server's request needs no mark.
+- A site's evaluation was sent as ``Scores`` if it had nothing but metrics. It is now always a ``SiteEvaluation``, so the
+  server's request no longer has an entry that asks for one.
 - The answers that a study or a driver already has get today's column names.
 """
 
@@ -131,6 +131,8 @@ def _convert_inquiry(frame: Frame) -> Message | None:
     # Under DP noise, a state had neither the entries of the release nor the rules for spellings.
     has_noise = "@spelling rules" not in state
     is_of_0_8 = _PROTOCOL_ENTRY in state and int(state[_PROTOCOL_ENTRY].array) == _PROTOCOL_OF_0_8
+
+    # Layout 2 was that of every release, whatever its sums were. Layout 3 is today's.
     if inquiry.layout != 2 or not (has_noise or is_of_0_8):
         return None
     return replace(inquiry, state=_without_release(state), layout=3)
@@ -144,7 +146,8 @@ def _convert_compound_checkpoint(frame: Frame) -> Message | None:
         return None
 
     is_of_0_8 = fields["run"].get("peers_protocol") == _PROTOCOL_OF_0_8
-    converted = {**fields, "run": _convert_part(fields["run"]), "layout": int(is_of_0_8)}
+    layout = 1 if is_of_0_8 else 0  # today's, or one that makes the query start again
+    converted = {**fields, "run": _convert_part(fields["run"]), "layout": layout}
     checkpoint = from_fields(converted, CompoundCheckpoint)
     return replace(checkpoint, run=_convert_answers(checkpoint.run))
 

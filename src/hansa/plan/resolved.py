@@ -2,7 +2,8 @@
 
 It states every setting, so that it keeps its meaning when a later release changes a default. That makes it long. Its key
 ``non_default`` therefore lists the settings that differ from their classes' defaults, and a screen or a report can show just those,
-without importing a component. The list has no effect on the run, nor on the digest.
+without importing a component. Reading the plan ignores the list, and so does the digest. A standing approval uses it to tell a
+setting that an upgrade has added from one that the submitter has changed.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ SOURCE_CHOICES: Final = "source_choices"
 def list_source_choices(plan: PlanParts) -> tuple[str, ...]:
     """Return the options, such as ``"missing=drop"``, that win over a horizontal plan's defaults if a source states them.
 
-    The list omits those that the plan carries out in its own way: the sites' agreement supplies pooled means and scales.
+    It omits ``missing=mean`` and ``standardize=global`` if the sites agree on pooled means and scales anyway.
     """
     stated = get_stated_options(plan)
     agreed = plan.protocol.scaling_request
@@ -34,7 +34,7 @@ def list_source_choices(plan: PlanParts) -> tuple[str, ...]:
             choices += ["missing=error", "missing=keep"]
             choices += [] if agreed.imputes else ["missing=mean"]
 
-    # A source standardizes only complete columns, so it cannot if the plan insists on the gaps.
+    # A source standardizes only complete columns, so it cannot if the plan states missing=keep.
     if stated.get("standardize") == AUTO and stated.get("missing") != "keep":
         choices.append("standardize=party")
         if not agreed.standardizes and not isinstance(plan.learner, TreeLearner):

@@ -51,7 +51,7 @@ def make_default_facts(learner: object) -> LearnerFacts:
 
     if "classes" in added:
         classes = added["classes"]  # an array has no truth value
-        changes["expects_classes"] = not hasattr(learner, "loss")
+        changes["expects_classes"] = not hasattr(learner, "loss")  # with a choice of loss, it may also regress
         changes["infers_classes"] = isinstance(classes, int | Sequence | None) and not classes
     if isinstance(added.get("class_weights"), str):
         changes["balances_classes"] = added["class_weights"] == "balanced"

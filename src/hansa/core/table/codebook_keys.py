@@ -1,6 +1,6 @@
 """The key of a column's standard deviation in a codebook, which is ``std`` in a file.
 
-A codebook's entries become part of a model's recipe, whose format calls that number ``deviation``. So does a codebook as plain data.
+A codebook's entries become part of a model's recipe, whose format calls that number ``deviation``. ``Plan.codebook`` therefore does too.
 """
 
 from __future__ import annotations

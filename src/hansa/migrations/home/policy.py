@@ -161,7 +161,7 @@ def list_changes(tables: Mapping[str, Any], home: Path) -> list[Change]:
     changes = list(_compare(("policy",), policy, switches, _SWITCHES_0_8))
     changes += _compare_disclosure(("policy",), policy, disclosure, is_trusted=is_trusted)
 
-    # A rule inherits the switches. Its own disclosure table replaced the policy's, and had the same defaults in every edition.
+    # A rule inherits the switches. Its own disclosure table replaced the policy's, and had the defaults of 0.4 in every edition.
     for index, rule in list_rules(policy).items():
         if "disclosure" in rule:
             changes += _compare_disclosure(("policy", "rules", index), rule, _DISCLOSURE_0_4, is_trusted=is_trusted)
@@ -203,7 +203,8 @@ def _compare_disclosure(
     if not isinstance(written, Mapping):
         return
 
-    # The profile lifted these two rules at their defaults. Written down, they would count as the owner's choice.
+    # The profile "trusted" lifted the default limit on parameters, and beside `check_implied_counts` the hiding of empty cells.
+    # Those defaults were thus not in force, and must not be written down as if they were the owner's choice.
     lifted = set()
     if is_trusted:
         lifted.add("max_parameters_per_row")
@@ -215,7 +216,7 @@ def _compare_disclosure(
 
 
 def _compare_sharing(bindings: Any, policy: Mapping[str, Any]) -> Iterator[Change]:
-    """Yield a change for each dataset without ``share`` that a run could use unseen. Edition 0.3 then named no level of its rows."""
+    """Yield a change for each dataset without ``share`` under automatic approval, for which edition 0.3 shared only column names."""
     if not isinstance(bindings, Mapping):
         return
 

@@ -65,7 +65,7 @@ def migrate_node_file(home: Path, audit: AuditLog, log: Log) -> None:
 
     write_home_format(home, policy.MIGRATED_FORMAT)
 
-    # A migration that is interrupted and repeated needs this line to find the same edition.
+    # The key `defaults` is removed last, because a migration that is interrupted and repeated reads its edition from it.
     if "defaults" in tables.get("policy", {}):
         _rewrite(file, {("policy", "defaults"): None})
 

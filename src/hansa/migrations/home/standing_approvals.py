@@ -1,7 +1,8 @@
 """Converts the terms of the standing approvals that releases up to 0.8.0 stored.
 
-A term is the ``repr`` of a setting, under the setting's dotted name. Terms are compared as text, so an approval would lapse over a
-setting that no longer exists, or over keys that their former names put into another order. No value is changed, so the approval covers
+A term is the ``repr`` of a setting, under the setting's dotted name. Terms always had today's names, but the keys of a table were
+sorted by their former ones. They are compared as text, so an approval would lapse over that order, or over a setting that is gone.
+No value is changed, so the approval covers
 only the runs that it covered before.
 """
 
@@ -67,7 +68,7 @@ def _is_removed(name: str, terms: Mapping[str, str]) -> bool:
         table = {"name": ast.literal_eval(terms[f"{part}.name"]), setting: ast.literal_eval(terms[name])}
     except KeyError, ValueError, SyntaxError:  # the term of a free setting names a kind of value
         return False
-    return setting not in upgrade_plan({part: table})[part]
+    return list(upgrade_plan({part: table})[part]) == ["name"]
 
 
 def _sort_keys(value: Any) -> Any:

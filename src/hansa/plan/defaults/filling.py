@@ -1,4 +1,4 @@
-"""Gives a plan the defaults for the settings that it leaves open. A stated value always wins."""
+"""Gives a plan the defaults for the settings that it leaves open. A stated value wins, and None leaves a setting open."""
 
 from __future__ import annotations
 
