@@ -13,6 +13,7 @@ import hashlib
 import json
 import re
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -112,7 +113,7 @@ def check_nodes(expected: Table, breaks: Breaks) -> None:
 
         if "bundled" in expected:
             with breaks.step("a new run of a bundle that the owners have approved"):
-                _check_completes(_submit("bundled.toml"))
+                _check_asks_again(_submit("bundled.toml"))
 
         if "query" in expected:
             with breaks.step("the nodes' memory of the run 'query'"):
@@ -172,6 +173,14 @@ def _check_answered_rows(answer: Table) -> None:
             run_command("stop", run, "--home", "homes/ada")
 
     require_same(answer, read_answer(_submit("query.toml")), "answer")
+
+
+def _check_asks_again(run: str) -> None:
+    """Check that a plan file which gets other defaults than its approved run had waits for the owners, and then completes."""
+    for node in ("north", "south"):
+        wait_for(partial(is_pending, run, node), f"the question to the owner of {node}")
+        run_command("approve", run, "--home", f"homes/{node}")
+    _check_completes(run)
 
 
 def _check_completes(run: str) -> None:

@@ -308,7 +308,9 @@ def test_backup_restores_and_does_not_upgrade(home, tmp_path, upgraded):
     run_command("backup", tmp_path / "backup.tar", "--home", home)
     assert upgraded or read_files(home) == before
     restored = ask_json("restore", tmp_path / "backup.tar", "--home", tmp_path / "restored")
-    assert len(restored["failed"] + restored["lost"]) == (0 if upgraded and home.name == "north" else 1)
+    assert len(restored["failed"] + restored["lost"]) == (
+        1 if home.name == "north" else 0
+    )  # the upgrade ends the hub's run
     run_command("audit", "verify", "--head", head, "--home", tmp_path / "restored")
     upgrade_home(home, NOW)
     for table in ("members", "results"):

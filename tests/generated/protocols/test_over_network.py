@@ -4,10 +4,13 @@ The result must equal the simulation's, reach only the members who are entitled 
 ``hansa fetch`` say.
 """
 
+import contextlib
 import csv
 import json
 import re
 from collections import Counter
+from importlib import import_module
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -15,11 +18,12 @@ from safetensors.numpy import load_file
 
 import hansa as hs
 from hansa.artifacts.saved_run import read_run
-from hansa.config import registry
+from hansa.config import registry, schema
 from hansa.core.params import Params
+from hansa.deployment.guard.policy import Policy
 from hansa.errors import RunError
 from hansa.reporting.quality import read_classes
-from tests.generated.protocols.cluster import Cluster, CommandFailed, until
+from tests.generated.protocols.cluster import POLICY, Cluster, CommandFailed, until
 from tests.generated.protocols.recipes import (
     DEPLOYED_ELSEWHERE,
     NAMES,
@@ -57,11 +61,20 @@ class Trial:
         self.nodes, self.run = NODES[: self.recipe.nodes], ""
         self.plan, self.data = load_plan(cluster.folder, name, training and training.run)
         self.roles = self.plan.protocol.roles(self.plan.learner, self.plan.aggregation)
-        self.simulation = hs.simulate(
-            self.plan, self.data, folder=cluster.folder / "simulated" / name, replace=True, progress=False,
-            record=tuple(self.list_victims()), inputs=training and {self.recipe.input: training.simulation},
-            asked={"guest": REQUESTS} if name == "prediction_service" else None,
-        ).raise_if_failed()  # fmt: skip
+        with self.check_like_the_nodes():
+            self.simulation = hs.simulate(
+                self.plan, self.data, folder=cluster.folder / "simulated" / name, replace=True, progress=False,
+                record=tuple(self.list_victims()), inputs=training and {self.recipe.input: training.simulation},
+                asked={"guest": REQUESTS} if name == "prediction_service" else None,
+            ).raise_if_failed()  # fmt: skip
+
+    def check_like_the_nodes(self):
+        """Give simulated sites the cluster's output checker in place of a new node's, where the model depends on it."""
+        if self.recipe.protocol["name"] != "boosting":
+            return contextlib.nullcontext()
+
+        checker = schema.build(Policy, POLICY, "policy", lambda *error: pytest.fail(str(error))).output_checker
+        return mock.patch.object(import_module("hansa.simulation.simulate"), "choose_checker", return_value=checker)
 
     def list_victims(self):
         """Return one party of each role."""

@@ -550,6 +550,7 @@ async def _run_sums(
 
     bands = None
     if packing is not None and min_people:
+        min_people = max(min_people, *(offer.min_rows for offer in offers.values()))
         hidden = await _sum_hidden(aggregation, me, sites, request, round, seconds, packing)
         if hidden.people < min_people:
             await dismiss(me, sites, round)

@@ -775,6 +775,7 @@ class _Server:
             metrics={},
             notes=notes,
             last=False,
+            min_people=MIN_PEOPLE if _evaluates_in_bands(self.protocol, self.learner) else 0,
             aggregation=self.aggregation,
         )
 
