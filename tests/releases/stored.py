@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import hansa as hs
-from hansa.errors import ConfigError, PlanError, ResumeError
+from hansa.errors import ConfigError, ResumeError
 from tests.releases.harness import (
     Breaks,
     Table,
@@ -124,12 +124,6 @@ def _check_interrupted_run(name: str, expected: Table, breaks: Breaks, *, is_cor
         kept = list_metrics(hs.read_run(folder).records)[:-1]
         try:
             resumed = hs.simulate(plan, folder=folder, resume=True).raise_if_failed()
-        except PlanError:  # with today's defaults, a fleet's plan may need more devices than its data has
-            if is_exact:
-                raise
-            require_same(kept, list_metrics(hs.read_run(folder).records)[:-1], "metrics after the refusal")
-            hs.read_run(folder).model()
-            return
         except ResumeError as refusal:
             if is_exact:
                 raise
@@ -164,7 +158,7 @@ def _check_warm_start(plan: Path, folder: Path, refusal: str, expected: Table) -
 def _explain_rejection(plan: Path) -> str:
     """Return why a plan cannot be simulated from scratch; empty if it can."""
     try:
-        hs.simulate(plan)
+        hs.simulate(plan).raise_if_failed()
     except ConfigError as error:
         return str(error)
     return ""
