@@ -61,7 +61,7 @@ def _upgrade_table(name: str, text: str) -> str:
 def _is_removed(name: str, terms: Mapping[str, str]) -> bool:
     """Return whether a term is a setting of the protocol or the learner that is gone, and had the value that is now in effect."""
     part, _, setting = name.partition(".")
-    if part not in _LISTED_TABLES or "." in setting:
+    if part not in _LISTED_TABLES or setting == "name" or "." in setting:
         return False
 
     try:
