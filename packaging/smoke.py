@@ -160,7 +160,7 @@ def main() -> None:
     """Check both installations."""
     with tempfile.TemporaryDirectory(prefix="hansa-smoke-") as name:
         folder = Path(name)
-        check_wheel(folder, lowest_of="net")  # the part of site that the demo uses; lowest.py pins all of it
+        check_wheel(folder, lowest_of="site")
         print("from a git URL")
         check(Environment(folder / "git", ROOT / "constraints.txt"), commit_source(folder / "repository"))
 
