@@ -72,23 +72,20 @@ class Component(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     takes_arguments: bool = False
 
 
-def _read_group(group: str) -> tuple[dict[str, Component], dict[str, str]]:
-    """Return a group's components in the order of its file, and their import paths in the registry's order."""
+def _read_group(group: str) -> dict[str, Component]:
+    """Return a group's components in the order of its file."""
     file = Path(__file__).with_name("components") / f"{group}.toml"
     tables = tomllib.loads(file.read_text(encoding="utf-8"))
-    released_order = tables.pop("released_order", ())
-
-    components = msgspec.convert(tables, dict[str, Component])
-    return components, {name: components[name].path for name in (*released_order, *components)}
+    return msgspec.convert(tables, dict[str, Component])
 
 
-_TABLES: Final = {group: _read_group(group) for group in get_args(Group)}
-
-COMPONENTS: Final = {group: components for group, (components, _) in _TABLES.items()}
+COMPONENTS: Final = {group: _read_group(group) for group in get_args(Group)}
 """The components by group and name, in the order in which they are listed."""
 
-ENTRIES: Final = {group: paths for group, (_, paths) in _TABLES.items()}
-"""Their import paths, in the order of :func:`hansa.config.registry.names`."""
+ENTRIES: Final = {
+    group: {name: component.path for name, component in components.items()} for group, components in COMPONENTS.items()
+}
+"""Their import paths."""
 
 QUERIES: Final = COMPONENTS["queries"]
 

@@ -13,7 +13,7 @@ import msgspec
 
 from hansa.config.checkpoints.names import format_pinned
 from hansa.config.source_options import RECIPES, USES, Use, describe_recipe, get_use
-from hansa.config.source_strings import TABLE_SCHEMES, Source
+from hansa.config.source_strings import Source
 from hansa.core.row_keys import SITE_AND_CONTENT
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.plan import Plan
@@ -52,12 +52,6 @@ class StatedSource(msgspec.Struct, frozen=True):
         if differs_by_site or names.isdisjoint(self.options):
             return {}
         return describe_recipe(self.scheme, self.options)
-
-    @property
-    def prepares_other_data(self) -> bool:
-        """Whether nodes apply some of the options to data that is not a table. A matched option is only compared."""
-        uses = {get_use(self.scheme, option, value) for option, value in self.options.items()}
-        return self.trains and self.scheme not in TABLE_SCHEMES and bool(uses - {Use.MATCHED})
 
     def without_selecting(self) -> StatedSource:
         """Return the source without the options that choose, weight or label rows."""

@@ -21,7 +21,6 @@ from msgspec import structs
 
 from hansa.config import registry, schema
 from hansa.config.settings import coerce_fields
-from hansa.config.stated import is_stated
 from hansa.core.learner import Learner, SupportsDP
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.pipeline_typing import compose
@@ -116,11 +115,6 @@ class PrivacyBudget(RecordsSettings, Budget):
     evaluation_share: float | None = field(default=None, kw_only=True, repr=False)
     setup_share: float | None = field(default=None, kw_only=True, repr=False)
     noise: Literal["own", "shared"] = field(default="own", kw_only=True, repr=False)
-
-    @property
-    def states_unit(self) -> bool:
-        """Whether the unit was given. A default must never weaken one that was."""
-        return is_stated(self, "unit")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -151,10 +151,6 @@ class EncryptedSum(CommitteeSum[S]):
         """The length of a key under RLWE."""
         return rlwe_sum.get_dimension(self)
 
-    def words_of(self, size: int) -> int:
-        """Return the number of plaintext words for ``size`` coordinates under RLWE."""
-        return rlwe_sum.count_words(self, size)
-
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
         SecureSumBase.check(self, terms, before=before)
         cohort = len(terms.named) if terms.named is not None else terms.cohort

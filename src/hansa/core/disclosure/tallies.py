@@ -160,12 +160,6 @@ def read_spread(tallies: Array) -> Spread:
     return Spread(inside[0] + outside[0], np.maximum(unlike_site, smaller_sides), is_only_value.any(axis=0))
 
 
-def count_unlike_flags(tallies: Array) -> Array:
-    """Return the people with another value than 0, and those with another than 1, from :func:`tally_variation`."""
-    counts: Array = np.rint(tallies[1 + _SPLITS : 3 + _SPLITS])
-    return counts
-
-
 def tally_products(matrix: Array, persons: Array | None) -> Array:
     """Count how often the columns that hold only small codes occur together; shape (columns + 2, columns + 1).
 

@@ -230,11 +230,6 @@ class Algorithm:
         return not has_hooks and self.report is _default_report and self.personal_layers is _no_layers
 
     @property
-    def may_freeze(self) -> bool:
-        """Whether the algorithm has frozen layers for some layout."""
-        return self.frozen_layers is not _no_layers
-
-    @property
     def has_default_work(self) -> bool:
         """Whether the local work depends on the round number alone."""
         return self.work is _default_work
