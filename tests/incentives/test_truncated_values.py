@@ -8,6 +8,7 @@ from hansa.artifacts.credit import collect_scores, describe_credits, total_credi
 from hansa.core.protocol.coalitions import Coalitions
 from hansa.incentives import Attribution, payouts
 from hansa.incentives.coalition_values import compute_leave_one_out, compute_values
+from hansa.migrations.valuations import find_null_players, redistribute
 from hansa.testing import LeastSquares, laws, regression
 
 WORTH = {"a": 0.3, "b": 0.2, "c": 0.1, "d": 0.0}
@@ -27,7 +28,8 @@ def test_gain_of_the_smallest_coalitions_is_divided_equally():
 
 
 def test_a_payout_of_0_6_0_can_be_recomputed():
-    values = {player: credit.value for player, credit in compute_values(SCORES, null_players=["d"]).items()}
+    null_players = find_null_players(SCORES, WORTH)
+    values = redistribute({player: credit.value for player, credit in compute_values(SCORES).items()}, null_players)
 
     assert values["d"] == 0
     assert sum(values.values()) == pytest.approx(0.6)

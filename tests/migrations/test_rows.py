@@ -8,7 +8,9 @@ from msgspec.structs import replace
 
 import hansa as hs
 from hansa.core.message import encode
+from hansa.core.patterns.progress import decode_progress
 from hansa.core.privacy.allowance import Allowance
+from hansa.core.round_notes import RoundNote
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, Mailbox
 from hansa.deployment.store.tables.privacy_spend import ExpenseTable
@@ -17,6 +19,7 @@ from hansa.deployment.worker.description import describe
 from hansa.migrations.home.rows import convert_rows
 from hansa.privacy import GaussianEvent
 from hansa.privacy.renyi_filter import expense
+from tests.releases.harness import HERE, read_json
 
 COST = expense(Allowance(2.0, 1e-5, GaussianEvent(4.0), rounds=3, population=2))
 
@@ -47,6 +50,19 @@ def test_expense_of_0_2_gets_the_adjacency_of_its_statement(database, convert, c
     convert()
 
     assert [cost.adjacency for cost, _ in ledger.of("patients")] == [adjacency]
+
+
+def test_report_with_a_former_tag_is_converted_and_a_damaged_one_stays(database, convert):
+    frames = [*map(bytes.fromhex, read_json(HERE / "frames" / "0.8.0.json")["hansa.progress/3"]), b"damaged"]
+    for frame in frames:
+        database.write(
+            "INSERT INTO events (time, run, kind, party, text, data) VALUES (0, 'a', 'round', '', '', ?)", frame
+        )
+    convert()
+
+    *reports, damaged = [frame for (frame,) in database.read("SELECT data FROM events ORDER BY number")]
+    assert [decode_progress(frame).notes for frame in reports] == [msgspec.UNSET, (RoundNote("text", "text", "text"),)]
+    assert damaged == b"damaged"
 
 
 def test_standing_approval_follows_a_reworded_claim(database, convert):

@@ -18,7 +18,6 @@ EXEMPT = {
     "hansa.control.list-asked/1",
     "hansa.control.asked-list/3",
     "hansa.control.standing-list/1",
-    "hansa.compound-checkpoint/1",  # hansa.migrations.protocol_messages converts it
 }
 
 

@@ -36,7 +36,6 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any, Final, Literal, final
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from hansa.aggregation.dp.failures import conceal_failure
@@ -134,8 +133,6 @@ THREAT_MODEL: Final = ThreatModel(
         ),
     ),
 )
-_LAYOUT: Final = 3
-"""The current value of :attr:`Inquiry.layout`."""
 
 
 @final
@@ -530,7 +527,6 @@ class Analysis(Protocol):
                 parties=contributors,
                 memory=dict(exchange.memory),
                 agreement=me.agreement,
-                layout=_LAYOUT,
                 accounting=result.accounting,
                 footprints=footprints,
             )
@@ -638,14 +634,10 @@ class Analysis(Protocol):
         checkpoint = me.saved
         if not isinstance(checkpoint, Inquiry):
             checkpoint = Inquiry(
-                round=0, state=initial_state, parties=list(me.roster["client"]), agreement=me.agreement, layout=_LAYOUT
+                round=0, state=initial_state, parties=list(me.roster["client"]), agreement=me.agreement
             )
             await me.save(checkpoint)
             return checkpoint
-
-        # The query cannot read a state of another layout, so it starts again.
-        if checkpoint.layout != _LAYOUT:
-            checkpoint = replace(checkpoint, state=initial_state, layout=_LAYOUT, accounting=UNSET)
 
         is_new_attempt = checkpoint.agreement != me.agreement
         if is_new_attempt:

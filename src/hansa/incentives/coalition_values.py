@@ -15,15 +15,15 @@ so it pays a free rider too.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping
-from math import fsum, sqrt
+from collections.abc import Mapping
+from math import sqrt
 from statistics import fmean, stdev
 
 from hansa.core.protocol.coalitions import Training
 from hansa.core.update import Credit
 
 
-def compute_values(scores: Mapping[Training, float], *, null_players: Collection[str] = ()) -> dict[str, Credit]:
+def compute_values(scores: Mapping[Training, float]) -> dict[str, Credit]:
     """Return each player's mean value over the seeds, with its standard error, which is 0 for a single seed.
 
     Each seed also samples its own coalitions, so the error covers both. It does not cover the choice of the test rows.
@@ -34,12 +34,11 @@ def compute_values(scores: Mapping[Training, float], *, null_players: Collection
 
     Args:
         scores: the score of each training of a :class:`~hansa.core.protocol.coalitions.Coalitions`; larger is better.
-        null_players: the players whose value is divided equally among the others. Only a stored valuation has any.
     """
     games: dict[int, dict[frozenset[str], float]] = defaultdict(dict)
     for training, score in scores.items():
         games[training.seed][frozenset(training.members)] = score
-    by_seed = [_redistribute(_solve_game(games[seed]), null_players) for seed in sorted(games)]
+    by_seed = [_solve_game(games[seed]) for seed in sorted(games)]
 
     credits = {}
     for player in sorted(by_seed[0]):
@@ -64,13 +63,6 @@ def compute_leave_one_out(scores: Mapping[Training, float]) -> dict[str, float]:
         if len(absent) == 1 and (seed, everyone) in by_coalition:
             differences[min(absent)].append(by_coalition[seed, everyone] - score)
     return {player: fmean(differences[player]) for player in sorted(differences)}
-
-
-def _redistribute(values: Mapping[str, float], null_players: Collection[str]) -> dict[str, float]:
-    """Return the values after those of the null players have been divided equally among the others."""
-    earners = [player for player in values if player not in null_players]
-    forfeited = fsum(value for player, value in values.items() if player in null_players)
-    return dict.fromkeys(values, 0.0) | {player: values[player] + forfeited / len(earners) for player in earners}
 
 
 def _solve_game(utilities: Mapping[frozenset[str], float]) -> dict[str, float]:

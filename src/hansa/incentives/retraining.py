@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, ClassVar, Final, TypeAlias, final
 
 import numpy as np
-from msgspec import Struct, structs
+from msgspec import structs
 
 from hansa.core.examples import attach_site
 from hansa.core.message import Message, decode, encode
@@ -67,22 +67,6 @@ class ValuationState(Message, frozen=True):
     metrics: dict[str, float] = {}
     metric: str = ""
     scores: list[float] = []
-
-
-class _CoalitionMetrics(Struct, frozen=True):
-    """A coalition's metrics on the common test rows, and on its members' own."""
-
-    common: dict[str, float]
-    own: dict[str, float]
-
-
-class TruncatedValuationState(ValuationState, frozen=True):
-    """A stored state of the judge that has further metrics of each coalition. Nothing reads those."""
-
-    tag = "hansa.truncated-valuation-state/1"
-    discloses = "nothing: it stays with the party"
-
-    evidence: list[_CoalitionMetrics] = []
 
 
 class NextCoalition(Message, frozen=True):
@@ -165,7 +149,7 @@ class Retraining:
         wrapped = {}
         for name, role in self.roles.items():
             program = self._run_all_steps if role.starts else self._answer_invitation
-            role = replace(role, program=partial(program, name), also_saves=(ValuationState, TruncatedValuationState))
+            role = replace(role, program=partial(program, name), also_saves=(ValuationState,))
             role = replace(role, row_dependence="state")  # coalitions are comparable only on the same rows
             if role.starts and name != self.game.judge:
                 role = replace(role, receives={**role.receives, NextCoalition: (self.game.judge,)})

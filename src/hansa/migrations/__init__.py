@@ -11,6 +11,6 @@ a run folder       :mod:`.run_folder`, :mod:`.manifest`, :mod:`.statements`, :mo
 a checkpoint       :mod:`.interrupted_runs` and :mod:`.checkpoint` before 0.8.0, and :mod:`.protocol_messages` for 0.8.0
 a model file       :mod:`.model_file`, :mod:`.recipes`, :mod:`.claims`, :mod:`.lora`
 a home             :mod:`.home`
-a signed file      :mod:`.audit_log` and :mod:`.encrypted_files`, which only read, since a signature allows no change
+a signed file      :mod:`.audit_log`, :mod:`.valuations` and :mod:`.encrypted_files`; a signature allows only reading
 =================  ===================================================================================================
 """

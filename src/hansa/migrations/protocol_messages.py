@@ -1,11 +1,13 @@
 """The messages and states of protocols up to 0.8.0, when a run could have machines of several releases.
 
-- A query's state said which release all machines had, and the layout of its sums depended on that. Only the layout of 0.8.0
-  is still in use. A state of that release therefore gets today's layout number. Any other keeps its own, so that its query
-  starts again when the run is resumed.
+- A query's state said which release all machines had, and its checkpoint had a number for the layout of its sums. Both go,
+  because only a run of 0.8.0 resumes, and that has today's layout.
 - A site's evaluation was sent as ``Scores`` if it had nothing but metrics. It is now always a ``SiteEvaluation``, so the
   server's request no longer has an entry that asks for one.
 - The answers that a study or a driver already has get today's column names.
+- A progress report had another tag if it had codes or notes. Those are now optional fields of every report.
+- The checkpoints of a prediction service up to 0.4.0, and of a valuation in 0.6.0, had classes of their own. Their runs do not
+  resume, so they need only open.
 """
 
 from __future__ import annotations
@@ -16,9 +18,13 @@ from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
+import numpy as np
 from msgspec.structs import replace
 
 from hansa.core.message import Frame, Message, decode, encode, from_fields, open_fields, tag_in
+from hansa.core.patterns.progress import AssessedProgress, PooledProgress
+from hansa.core.protocol import Progress
+from hansa.core.tensor import Tensor
 from hansa.errors import MalformedMessage
 from hansa.migrations.answers import upgrade_answer
 
@@ -28,10 +34,18 @@ if TYPE_CHECKING:
 
 _Fields: TypeAlias = dict[str, Any]
 
-_PROTOCOL_OF_0_8: Final = 7
-_PROTOCOL_ENTRY: Final = "@peers protocol"
-_PEERS_ENTRIES: Final = ("@parties have 0.5", _PROTOCOL_ENTRY)
+_PEERS_ENTRIES: Final = ("@parties have 0.5", "@peers protocol")
 _SCORES_TAG: Final = "hansa.scores/1"
+_REPORTS: Final[Mapping[str, type[Progress]]] = {
+    "hansa.progress/2": Progress,
+    "hansa.progress/3": Progress,
+    "hansa.pooled-progress/2": PooledProgress,
+    "hansa.pooled-progress/3": PooledProgress,
+    "hansa.assessed-progress/2": AssessedProgress,
+}
+"""Today's class for each former tag of a progress report."""
+_FORMER_OUTLINES: Final = tuple(f"{tag} ".encode() for tag in (_SCORES_TAG, *_REPORTS))
+"""How a journal's entry begins for a sent message that has another tag and size today."""
 _PREDECESSORS: Final = {
     "SiteEvaluation": ("Scores", "PeerScores", "Measured", "Examined"),
     "TreeRules": ("Scores",),
@@ -93,7 +107,7 @@ def _upgrade_program(program: Standing) -> Standing:
     """Return a running program that no longer waits for a former class, and without the sizes of those that it has sent."""
     from hansa.simulation.engine.journal import ANY_OUTLINE
 
-    sent = [(to, ANY_OUTLINE if outline.startswith(_SCORES_TAG.encode()) else outline) for to, outline in program.sent]
+    sent = [(to, ANY_OUTLINE if outline.startswith(_FORMER_OUTLINES) else outline) for to, outline in program.sent]
     return replace(program, sent=sent, waits=re.sub(r" or (Scores|PeerScores)\b", "", program.waits))
 
 
@@ -105,6 +119,29 @@ def _merge_evaluations(traffic: Mapping[str, tuple[int, int]]) -> dict[str, tupl
         earlier_messages, earlier_bytes = merged.get(name, (0, 0))
         merged[name] = (earlier_messages + messages, earlier_bytes + nbytes)
     return merged
+
+
+def _convert_report(frame: Frame) -> Message:
+    kind = _REPORTS[tag_in(frame)]
+
+    # These tags also wrote empty codes and notes, which a report now leaves out.
+    fields = {name: value for name, value in open_fields(frame).items() if value or name not in ("details", "notes")}
+    return from_fields(fields, kind)
+
+
+def _convert_service_state(frame: Frame) -> Message:
+    from hansa.vertical.inference.service_state import ServiceState
+
+    no_ids = Tensor(np.zeros(0, np.uint8))
+    return from_fields({**open_fields(frame), "aligned_ids": no_ids}, ServiceState)
+
+
+def _convert_valuation_state(frame: Frame) -> Message:
+    from hansa.incentives.retraining import ValuationState
+
+    fields = open_fields(frame)
+    fields.pop("evidence", None)
+    return from_fields(fields, ValuationState)
 
 
 def _convert_scores(frame: Frame) -> Message:
@@ -122,33 +159,19 @@ def _convert_evaluate_task(frame: Frame) -> Message | None:
     return replace(task, shared={name: tensor for name, tensor in task.shared.items() if name != "@typed"})
 
 
-def _convert_inquiry(frame: Frame) -> Message | None:
+def _convert_inquiry(frame: Frame) -> Message:
     from hansa.analytics.rounds.messages import Inquiry
 
-    inquiry = decode(frame, Inquiry)
-    state = inquiry.state
-
-    # Under DP noise, a state had neither the entries of the release nor the rules for spellings.
-    has_noise = "@spelling rules" not in state
-    is_of_0_8 = _PROTOCOL_ENTRY in state and int(state[_PROTOCOL_ENTRY].array) == _PROTOCOL_OF_0_8
-
-    # Layout 2 was that of every release, whatever its sums were. Layout 3 is today's.
-    if inquiry.layout != 2 or not (has_noise or is_of_0_8):
-        return None
-    return replace(inquiry, state=_without_release(state), layout=3)
+    fields = open_fields(frame)
+    fields.pop("layout", None)
+    return from_fields({**fields, "state": _without_release(fields["state"])}, Inquiry)
 
 
-def _convert_compound_checkpoint(frame: Frame) -> Message | None:
+def _convert_compound_checkpoint(frame: Frame) -> Message:
     from hansa.analytics.scheduling.schedule import CompoundCheckpoint
 
     fields = open_fields(frame)
-    if "layout" in fields:
-        return None
-
-    is_of_0_8 = fields["run"].get("peers_protocol") == _PROTOCOL_OF_0_8
-    layout = 1 if is_of_0_8 else 0  # today's, or one that makes the query start again
-    converted = {**fields, "run": _convert_part(fields["run"]), "layout": layout}
-    checkpoint = from_fields(converted, CompoundCheckpoint)
+    checkpoint = from_fields({**fields, "run": _convert_part(fields["run"])}, CompoundCheckpoint)
     return replace(checkpoint, run=_convert_answers(checkpoint.run))
 
 
@@ -177,10 +200,13 @@ def _without_release(state: _Fields) -> _Fields:
 
 
 _CONVERSIONS: Final[Mapping[str, Callable[[Frame], Message | None]]] = {
+    **dict.fromkeys(_REPORTS, _convert_report),
     _SCORES_TAG: _convert_scores,
     "hansa.evaluate-task/2": _convert_evaluate_task,
     "hansa.inquiry/1": _convert_inquiry,
     "hansa.compound-checkpoint/1": _convert_compound_checkpoint,
     "hansa.driver.coordinator-state/1": _convert_coordinator_state,
+    "hansa.service-state/1": _convert_service_state,
+    "hansa.truncated-valuation-state/1": _convert_valuation_state,
 }
 """By tag, the function that returns today's message, or None if the frame needs no change."""

@@ -474,8 +474,7 @@ def _list_disclosures(plan: Plan, roles: Mapping[str, Role]) -> tuple[Disclosure
             )
             disclosures.append(disclosure)
 
-    # The run's owner receives the progress reports of the roles that drive the run. Reports that add a reason code
-    # are not listed separately, because the code reveals no more than the reason's text.
+    # The run's owner receives the progress reports of the roles that drive the run.
     reporters = tuple(name for name, role in roles.items() if role.starts)
     reports: list[type[Progress]] = [Progress]
     if plan.sends_histograms:

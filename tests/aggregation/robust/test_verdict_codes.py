@@ -32,10 +32,10 @@ class ExcludeInSecondRound(Filter):
 @pytest.mark.parametrize(
     ("protocol", "metrics", "name"),
     [
-        (hs.FedAvg(rounds=2, cohort=5), ("accuracy",), "hansa.progress/3"),
-        (hs.FedAvg(rounds=2, cohort=5), ("pooled_roc_auc",), "hansa.assessed-progress/2"),
-        (hs.FedBuff(rounds=2, concurrency=5, buffer_size=5), ("accuracy",), "hansa.progress/3"),
-        (FedMD(rounds=2, synthetic_examples=20), ("accuracy",), "hansa.progress/3"),
+        (hs.FedAvg(rounds=2, cohort=5), ("accuracy",), "hansa.progress/1"),
+        (hs.FedAvg(rounds=2, cohort=5), ("pooled_roc_auc",), "hansa.assessed-progress/1"),
+        (hs.FedBuff(rounds=2, concurrency=5, buffer_size=5), ("accuracy",), "hansa.progress/1"),
+        (FedMD(rounds=2, synthetic_examples=20), ("accuracy",), "hansa.progress/1"),
     ],
     ids=["fedavg", "fedavg with pooled counts", "fedbuff", "fedmd"],
 )
@@ -53,7 +53,7 @@ def test_report_carries_the_codes_of_its_verdicts(protocol, metrics, name, monke
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=5)
     hs.simulate(plan, data).raise_if_failed()
 
-    assert reports[1].tag.endswith("progress/1") and reports[1].verdicts
+    assert reports[1].verdicts and not read_codes(reports[1])
     assert reports[2].tag == name
     assert read_codes(reports[2]) == {"client-0": CODE}
     assert reports[2].verdicts["client-0"].reason == str(CODE)

@@ -14,8 +14,6 @@ from msgspec.structs import replace as replace_struct
 pytest.importorskip("grpc")
 
 from hansa import clip, mean, secure_sum
-from hansa.core.patterns.progress import ProgressWithNotes
-from hansa.core.protocol import Progress
 from hansa.deployment.audit_log.activity import LogIndex
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts, RoleFacts, RunFacts
@@ -169,8 +167,6 @@ async def review_and_run(fed: Federation, text: str, **fields):
     hosts = {"observer": "hub"} | {each.party: each.host for each in view.participants}
     sent = [each.fields for each in records(home / "audit.log") if each.kind == "sent" and each.fields["run"] == run]
     announced = {disclosure.tag for disclosure in flows.list_outgoing(request.statement, request.facts)}
-    if Progress.tag in announced:  # its notes also travel as records, under a tag of their own
-        announced.add(ProgressWithNotes.tag)
     assert sent and {fields["tag"] for fields in sent} <= announced
     for fields in sent:
         assert hosts[fields["receiver"]] in sections["audience"].lead

@@ -11,7 +11,6 @@ from hansa.core.codes import Code, decode_code
 from hansa.core.message import decode, encode, tag_in
 from hansa.core.patterns.progress import (
     PooledProgress,
-    ProgressWithCodes,
     attach_codes,
     decode_progress,
     read_codes,
@@ -82,7 +81,7 @@ def test_stored_event_gets_its_code(kind, text, code):
 
 @pytest.mark.parametrize(
     ("progress", "tag"),
-    [(Progress(5, {}), "hansa.progress/2"), (PooledProgress(5, {}, counts=[2.0, 1.0]), "hansa.pooled-progress/2")],
+    [(Progress(5, {}), "hansa.progress/1"), (PooledProgress(5, {}, counts=[2.0, 1.0]), "hansa.pooled-progress/1")],
 )
 def test_stored_verdict_gets_its_code(progress, tag):
     verdicts = {"eve": Verdict(9.0, False, QUARANTINED), "bob": Verdict(5.0, False, "its norm is large")}
@@ -99,13 +98,13 @@ def test_report_without_codes_keeps_its_frame():
 
 def test_unknown_verdict_code_is_ignored():
     verdicts = {"eve": Verdict(9.0, False, "a reason of a later release")}
-    progress = ProgressWithCodes(5, {}, verdicts=verdicts, details={"eve": b'{"code":"added-later"}'})
+    progress = Progress(5, {}, verdicts=verdicts, details={"eve": b'{"code":"added-later"}'})
     assert read_codes(progress) == {}
 
 
 def test_codes_that_would_make_a_report_too_large_are_omitted():
     progress = Progress(5, {}, note="x" * 100_000, verdicts={"eve": Verdict(9.0, False, QUARANTINED)})
-    assert tag_in(upgrade_progress(encode(progress))) == "hansa.progress/2"
+    assert read_codes(decode_progress(upgrade_progress(encode(progress))))
 
     padding = "x" * (packets.MAX_PROGRESS - len(encode(progress)))
     largest = encode(replace(progress, note=progress.note + padding))

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import hansa as hs
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.patterns.progress import AssessedProgress, AssessedProgressWithNotes, ProgressWithNotes
+from hansa.core.patterns.progress import AssessedProgress
 from hansa.core.protocol import OBSERVER, Progress
 from hansa.deployment.identity.keys import SealingKeys
 from hansa.deployment.identity.signed_statements import sign_statement
@@ -212,7 +212,7 @@ class Owner:
     def deliver(self, sender: str, sent: Sent) -> None:
         self.sent.append(SentMessage(sender, sent.to, sent.body.tag, self.digest(sent.body)))
         if sent.to == OBSERVER:
-            kinds = [Progress, AssessedProgress, ProgressWithNotes, AssessedProgressWithNotes]
+            kinds = [Progress, AssessedProgress]
             message, _ = read(sent.body, kinds, self.spool)
             assert isinstance(message, Progress)
             self.progress.append(message)

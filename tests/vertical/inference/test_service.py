@@ -30,7 +30,7 @@ from hansa.vertical import (
 from hansa.vertical.engine.aligned_rows import fingerprint_ids
 from hansa.vertical.engine.receive import expect_from_each
 from hansa.vertical.inference import service_state
-from hansa.vertical.inference.service import ServedRows, ServiceClosed, ServiceQuestion, ServiceState, ServiceStateV1
+from hansa.vertical.inference.service import ServedRows, ServiceClosed, ServiceQuestion, ServiceState
 from hansa.vertical.inference.service_host import charge_quota
 from tests.vertical.inference.cases import LATENCY, imputed_data, new_rows, predictions_by_row
 
@@ -130,10 +130,14 @@ def test_host_checks_queries(model: hs.Run, monkeypatch: pytest.MonkeyPatch) -> 
         assert before is None, "another attempt repeats the PSI"
         return Aligned(alignment, shard.train)
 
+    saved = ServiceState(
+        agreement=b"another attempt", alignment=alignment, round=9, served=[(0, 18)], aligned_ids=Tensor(np.zeros(0))
+    )
+
     def run_host(*messages: Message) -> list[Message]:
         me = FakeParty(
             "shop", data=shard, roster={"guest": ["guest"], "host": ["shop", "phone"]}, inputs={"model": model.states["shop"]},
-            saved=ServiceStateV1(b"another attempt", alignment, 9, served=[(0, 18)]), received=[("guest", query) for query in messages],
+            saved=saved, received=[("guest", query) for query in messages],
         )  # fmt: skip
         me.run(SERVICE.protocol.roles(SERVICE.learner, SERVICE.aggregation)["host"].program)
         return [message for _, message in me.sent if isinstance(message, ServedRows)]

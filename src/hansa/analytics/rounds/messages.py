@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET, UnsetType, field
+from msgspec import UNSET, UnsetType
 
 from hansa.analytics.disclosure.footprints import Footprint
 from hansa.core.message import Message
@@ -33,7 +33,7 @@ class Question(Message, frozen=True):
     parties: int = 1
 
 
-class Inquiry(Message, frozen=True, omit_defaults=True):
+class Inquiry(Message, frozen=True):
     """The server's checkpoint between two rounds.
 
     Args:
@@ -42,20 +42,17 @@ class Inquiry(Message, frozen=True, omit_defaults=True):
         parties: the contributors to every sum so far. All sums of a query cover the same parties.
         memory: the state of the aggregation stages.
         agreement: identifies the run and the attempt.
-        layout: the version of the queries' states. A query whose checkpoint has another one starts again.
         accounting, footprints: those of the answer, once a round has counted the rows.
     """
 
-    tag = "hansa.inquiry/1"
+    tag = "hansa.inquiry/2"
     discloses = "nothing: it stays with the server"
 
     round: int
     state: dict[str, Tensor]
     parties: list[str]
-    # A lambda keeps a released field in the encoding despite omit_defaults.
-    memory: dict[str, Tensor] = field(default_factory=lambda: {})  # noqa: PIE807
-    agreement: bytes = field(default_factory=lambda: b"")
-    layout: int | UnsetType = UNSET
+    memory: dict[str, Tensor] = {}
+    agreement: bytes = b""
     accounting: Accounting | UnsetType = UNSET
     footprints: list[Footprint] = []
 

@@ -30,8 +30,6 @@ from hansa.errors import MessageRefused, RunError
 
 EXCHANGES_PER_ROUND: Final = 4
 """A part's round has at most its tallies, a consent and its sums, and the first round begins with a further consent."""
-_LAYOUT: Final = 1
-"""The current value of :attr:`CompoundCheckpoint.layout`."""
 _SUMS_WORDS: Final = "@sums words"
 """The entry of a question's state that asks for a :class:`WordSum`."""
 
@@ -144,13 +142,9 @@ async def _start_or_resume(me: Party) -> CompoundCheckpoint:
     """Return the checkpoint from which the server continues, and save it if this attempt is new."""
     checkpoint = me.saved
     if not isinstance(checkpoint, CompoundCheckpoint):
-        checkpoint = CompoundCheckpoint(0, _make_record(), list(me.roster["client"]), {}, me.agreement, _LAYOUT)
+        checkpoint = CompoundCheckpoint(0, _make_record(), list(me.roster["client"]), {}, me.agreement)
         await me.save(checkpoint)
         return checkpoint
-
-    # The query cannot read a record of another layout, so it starts again.
-    if checkpoint.layout != _LAYOUT:
-        checkpoint = replace(checkpoint, run=_make_record(), layout=_LAYOUT)
 
     if checkpoint.agreement != me.agreement:
         # A party answers each number once, and the interrupted attempt may have used the next.

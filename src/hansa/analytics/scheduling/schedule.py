@@ -113,10 +113,9 @@ class CompoundCheckpoint(Message, frozen=True):
         parties: the contributors to every sum so far.
         memory: the state of the aggregation stages.
         agreement: identifies the run and the attempt.
-        layout: the version of ``run``. A query whose checkpoint has another one starts again.
     """
 
-    tag = "hansa.compound-checkpoint/1"
+    tag = "hansa.compound-checkpoint/2"
     discloses = "nothing: it stays with the server"
 
     round: int
@@ -124,7 +123,6 @@ class CompoundCheckpoint(Message, frozen=True):
     parties: list[str]
     memory: dict[str, Tensor]
     agreement: bytes
-    layout: int = 0
 
 
 @final

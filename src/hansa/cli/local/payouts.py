@@ -19,6 +19,7 @@ from hansa.core.protocol.coalitions import Training
 from hansa.errors import AuditError, ConfigError
 from hansa.incentives import payouts
 from hansa.incentives.coalition_values import compute_leave_one_out, compute_values
+from hansa.migrations.valuations import find_null_players, redistribute
 
 
 def show_payouts(
@@ -123,23 +124,19 @@ def _verify(run: SavedRun, location: str, key: str, home: Path) -> str:
     if scores != collect_scores(run.records):
         raise AuditError("the coalitions' scores in the run's folder differ from those in the hub's log")
 
-    # A stored log may give exactly 0 to a site that was taken for a free rider.
-    is_truncated = all(len(training.members) != 1 for training in scores)
-    null_players = sorted(party for party, value in logged_values.items() if is_truncated and value == 0)
     try:
-        recomputed = compute_values(scores, null_players=null_players)
+        credits = compute_values(scores)
     except KeyError, ValueError:
         raise AuditError("the hub's log lacks the scores of some coalitions") from None
+
+    null_players = find_null_players(scores, logged_values)
+    recomputed = redistribute({party: credit.value for party, credit in credits.items()}, null_players)
 
     folder_values = {party: credit.value for party, credit in valuation.credits.items()}
     for source, values in (("hub's log", logged_values), ("run's folder", folder_values)):
         for party in sorted({*values, *recomputed}):
             value = values.get(party)
-            if (
-                value is None
-                or party not in recomputed
-                or not math.isclose(value, recomputed[party].value, abs_tol=1e-12)
-            ):
+            if value is None or party not in recomputed or not math.isclose(value, recomputed[party], abs_tol=1e-12):
                 raise AuditError(f"the value of {party!a} in the {source} does not follow from the coalitions' scores")
 
     confirmation = f"Verified: they follow from the scores of {len(scores)} coalitions in the hub's signed log."

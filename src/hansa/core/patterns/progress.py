@@ -1,8 +1,7 @@
 """The kinds of progress report that the run's owner receives.
 
-A report may have the parties' pooled counts, the codes of its verdicts, and its notes as records. A final report may have
-assessments in place of the counts. It takes the oldest tag that holds what it has, so a report without codes or notes is
-the same frame as in the releases that had none.
+Any report may have the codes of its verdicts, and its notes as records. The parties' pooled counts and a final report's
+assessments disclose more than the metrics do, so each of the two has a kind of its own.
 """
 
 from __future__ import annotations
@@ -10,10 +9,10 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, TypeGuard
+from typing import Any, Final
 
 import msgspec
-from msgspec.structs import asdict
+from msgspec.structs import replace
 
 from hansa.core.assessment import Assessment
 from hansa.core.codes import Code, decode_code, encode_code
@@ -40,31 +39,7 @@ class PooledProgress(Progress, frozen=True):
     counts: list[float] = []
 
 
-class ProgressWithCodes(Progress, frozen=True):
-    """A round's report in which the reason of a verdict has a code.
-
-    Args:
-        details: by contributor, the code of its verdict's reason. A contributor without a code is omitted.
-    """
-
-    tag = "hansa.progress/2"
-
-    details: dict[str, bytes] = {}
-
-
-class PooledProgressWithCodes(PooledProgress, frozen=True):
-    """A round's report with pooled counts in which the reason of a verdict has a code.
-
-    Args:
-        details: by contributor, the code of its verdict's reason. A contributor without a code is omitted.
-    """
-
-    tag = "hansa.pooled-progress/2"
-
-    details: dict[str, bytes] = {}
-
-
-class AssessedProgress(ProgressWithCodes, frozen=True):
+class AssessedProgress(Progress, frozen=True):
     """The report of a run's last evaluation.
 
     Args:
@@ -77,56 +52,11 @@ class AssessedProgress(ProgressWithCodes, frozen=True):
         " parties' test rows together, to the owner of the run"
     )
 
+    details: dict[str, bytes] = {}  # this kind's encoding always has the field
     assessments: list[bytes] = []
 
 
-class ProgressWithNotes(ProgressWithCodes, frozen=True):
-    """A round's report that has notes.
-
-    Args:
-        notes: the single notes that ``note`` joins.
-    """
-
-    tag = "hansa.progress/3"
-
-    notes: tuple[RoundNote, ...] = ()
-
-
-class PooledProgressWithNotes(PooledProgressWithCodes, frozen=True):
-    """A round's report with pooled counts that has notes.
-
-    Args:
-        notes: the single notes that ``note`` joins.
-    """
-
-    tag = "hansa.pooled-progress/3"
-
-    notes: tuple[RoundNote, ...] = ()
-
-
-class AssessedProgressWithNotes(AssessedProgress, frozen=True):
-    """The report of a run's last evaluation that has notes.
-
-    Args:
-        notes: the single notes that ``note`` joins.
-    """
-
-    tag = "hansa.assessed-progress/2"
-
-    notes: tuple[RoundNote, ...] = ()
-
-
-REPORTS_WITH_NOTES: Final = (ProgressWithNotes, PooledProgressWithNotes, AssessedProgressWithNotes)
-REPORTS: Final = (
-    Progress,
-    ProgressWithCodes,
-    PooledProgress,
-    PooledProgressWithCodes,
-    AssessedProgress,
-    *REPORTS_WITH_NOTES,
-)
-"""Each kind precedes those that extend it."""
-
+REPORTS: Final = (Progress, PooledProgress, AssessedProgress)
 
 MAX_SUMS: Final = 8192
 """The maximum number of sufficient statistics in a report."""
@@ -200,25 +130,17 @@ def decode_progress(frame: Frame, max_bytes: int = MAX_FRAME) -> Progress:
     return report
 
 
-def amend_report(progress: Progress, **changes: Any) -> Progress:
-    """Return the report with other values of some fields, as the first kind that has all the fields that it now uses."""
-    values = asdict(progress) | changes
-    used = {name: value for name, value in values.items() if value or name in Progress.__struct_fields__}
-    kinds = [kind for kind in REPORTS if used.keys() <= set(kind.__struct_fields__)]
-    return kinds[0](**used)
-
-
 def read_notes(progress: Progress) -> tuple[RoundNote, ...]:
     """Return the notes of a report of any kind."""
-    return resolve_notes(progress.note, progress.notes if isinstance(progress, REPORTS_WITH_NOTES) else ())
+    return resolve_notes(progress.note, progress.notes or ())
 
 
 def add_notes(progress: Progress, notes: Iterable[RoundNote]) -> Progress:
     """Return the report with further notes, except for empty ones. Without any, the report is unchanged.
 
     >>> report = add_notes(Progress(5, {}), [RoundNote("north", "timed out"), RoundNote("", "")])
-    >>> report.tag, report.note
-    ('hansa.progress/3', 'north: timed out')
+    >>> report.note
+    'north: timed out'
     """
     added = [note for note in notes if note.topic or note.text]
     if not added:
@@ -226,12 +148,7 @@ def add_notes(progress: Progress, notes: Iterable[RoundNote]) -> Progress:
 
     all_notes = (*read_notes(progress), *added)
     text = join_notes(all_notes)
-    return amend_report(progress, note=text, notes=all_notes if len(text) <= _MAX_RECORDED_CHARS else ())
-
-
-def has_codes(progress: Progress) -> TypeGuard[ProgressWithCodes | PooledProgressWithCodes]:
-    """Return whether a report has a field for codes."""
-    return isinstance(progress, ProgressWithCodes | PooledProgressWithCodes)
+    return replace(progress, note=text, notes=all_notes if len(text) <= _MAX_RECORDED_CHARS else msgspec.UNSET)
 
 
 def attach_codes(progress: Progress, codes: Mapping[str, Code]) -> Progress:
@@ -239,29 +156,33 @@ def attach_codes(progress: Progress, codes: Mapping[str, Code]) -> Progress:
 
     >>> from hansa.core.protocol import Quarantined
     >>> report = attach_codes(Progress(5, {}), {"eve": Quarantined(since_round=4, strikes=3.4)})
-    >>> report.tag, read_codes(report)
-    ('hansa.progress/2', {'eve': Quarantined(since_round=4, strikes=3.4)})
-    >>> remove_codes(report) == Progress(5, {})
-    True
+    >>> read_codes(report)
+    {'eve': Quarantined(since_round=4, strikes=3.4)}
     """
     if not codes:
         return progress
 
-    return amend_report(progress, details={party: encode_code(code) for party, code in codes.items()})
+    return replace(progress, details={party: encode_code(code) for party, code in codes.items()})
 
 
 def read_codes(progress: Progress) -> dict[str, Code]:
-    """Return the codes of a report's verdicts by contributor, except for those that this release does not know."""
-    if not has_codes(progress):
+    """Return the codes of a report's verdicts by contributor, except for unknown ones."""
+    if not progress.details:
         return {}
 
     codes = {party: decode_code(detail, VERDICT_CODES) for party, detail in progress.details.items()}
     return {party: code for party, code in codes.items() if code is not None}
 
 
-def remove_codes(progress: Progress) -> Progress:
-    """Return the report under version 1 of its tag, which has no codes, assessments or records of notes."""
-    return amend_report(progress, details={}, assessments=[], notes=())
+def _get_common_fields(progress: Progress) -> dict[str, Any]:
+    """Return those fields of a report that every kind has, as far as they are set."""
+    values = {name: getattr(progress, name) for name in Progress.__struct_fields__}
+    return {name: value for name, value in values.items() if value is not msgspec.UNSET}
+
+
+def attach_counts(progress: Progress, counts: list[float]) -> Progress:
+    """Return the report with the parties' pooled counts. Without any, the report is unchanged."""
+    return PooledProgress(**_get_common_fields(progress), counts=counts) if counts else progress
 
 
 def attach_assessments(progress: Progress, assessments: Sequence[Assessment]) -> Progress:
@@ -274,7 +195,7 @@ def attach_assessments(progress: Progress, assessments: Sequence[Assessment]) ->
         return progress
 
     encoded = [msgspec.json.encode(assessment) for assessment in assessments]
-    return amend_report(progress, counts=[], assessments=encoded)
+    return AssessedProgress(**_get_common_fields(progress), assessments=encoded)
 
 
 def list_assessments(progress: Progress) -> list[Assessment]:

@@ -10,6 +10,7 @@ import msgspec
 
 from hansa.core.codes import Code
 from hansa.core.message import Message
+from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Tensor
 from hansa.core.update import Credit
 
@@ -58,6 +59,8 @@ class Progress(Message, frozen=True):
         verdicts, credits: each contributor's verdict by a robust aggregator, and its credit if the plan values contributions.
         invited: for each invited party, why its update is missing from the aggregate; empty if it is included.
         model: the hex SHA-256 of the parameters after the round; empty if the protocol has no model at that point.
+        details: by contributor, the code of its verdict's reason. A contributor without a code is omitted.
+        notes: the single notes that ``note`` joins.
     """
 
     tag = "hansa.progress/1"
@@ -74,6 +77,8 @@ class Progress(Message, frozen=True):
     invited: dict[str, str] = {}
     model: str = ""
     credits: dict[str, Credit] = {}
+    details: dict[str, bytes] | msgspec.UnsetType = msgspec.UNSET
+    notes: tuple[RoundNote, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 MAX_LISTED_PARTIES = 200

@@ -36,6 +36,7 @@ from hansa.core.patterns.progress import (
     add_notes,
     attach_assessments,
     attach_codes,
+    attach_counts,
     drop_hidden_spread,
     pack_sums,
 )
@@ -56,7 +57,7 @@ from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE
 from hansa.horizontal.engine.scoring import EvaluateTask as EvaluateTask  # noqa: PLC0414 - also imported from here
 from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
 from hansa.learners.evaluation.metric_distribution import pool_sums
-from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
+from hansa.learners.evaluation.pooled_roc import pool_counts
 from hansa.learners.metric_direction import DIRECTION_TOPIC
 from hansa.learners.metrics import Metric, own_metrics, split_count, values
 

@@ -23,8 +23,6 @@ from typing import Final
 
 import numpy as np
 
-from hansa.core.patterns.progress import amend_report
-from hansa.core.protocol import Progress
 from hansa.core.tensor import Array
 from hansa.errors import DataError
 from hansa.learners.evaluation.metric_distribution import list_sums
@@ -121,8 +119,3 @@ def pool_counts(parties: Iterable[Mapping[str, float]]) -> list[float]:
 
     pooled: list[float] = counts.sum(axis=0).tolist()
     return pooled
-
-
-def attach_counts(progress: Progress, counts: list[float]) -> Progress:
-    """Return the report with the result of :func:`pool_counts`, if there is one."""
-    return amend_report(progress, counts=counts) if counts else progress

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from hansa.core.examples import Shard
 from hansa.core.message import check_scalar_count
 from hansa.core.metric_names import SPREAD_STATISTICS, MetricName
-from hansa.core.patterns.progress import add_notes, attach_assessments, pack_sums
+from hansa.core.patterns.progress import add_notes, attach_assessments, attach_counts, pack_sums
 from hansa.core.protocol import Progress
 from hansa.core.round_notes import RoundNote, Topic
 from hansa.core.tensor import Array
@@ -40,7 +40,7 @@ from hansa.learners.evaluation.outlier_counts import (
     get_handling,
 )
 from hansa.learners.evaluation.partial_metrics import drop_metrics, find_partial_metrics, recover_metrics
-from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
+from hansa.learners.evaluation.pooled_roc import pool_counts
 from hansa.learners.evaluation.pooled_totals import PooledScores, pool_open_totals
 from hansa.learners.evaluation.site_evaluation import Reports, SiteEvaluation, flatten_reports
 from hansa.learners.metrics import TOTAL_WEIGHT, WITHHELD, Metric, values

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from hansa.core.codes import encode_code
 from hansa.core.message import encode
-from hansa.core.patterns.progress import attach_codes, decode_progress, has_codes
+from hansa.core.patterns.progress import attach_codes, decode_progress
 from hansa.deployment.wire.api import Event
 from hansa.deployment.wire.packets import MAX_PROGRESS
 from hansa.errors import MessageError
@@ -43,7 +43,7 @@ def _upgrade_progress(frame: bytes) -> bytes:
         progress = decode_progress(frame, MAX_PROGRESS)
     except MessageError:
         return frame  # its reader rejects it, with the same error
-    if has_codes(progress) and progress.details:
+    if progress.details:
         return frame
 
     parsed = {party: sentences.parse_verdict(verdict.reason) for party, verdict in progress.verdicts.items()}

@@ -18,6 +18,7 @@ from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Event
 from hansa.errors import HansaError
 from hansa.migrations.home import control_messages, reasons, standing_approvals, unfinished_runs
+from hansa.migrations.protocol_messages import upgrade_message
 
 _CONVERSION: Final = "rows"
 _MESSAGE_COLUMNS: Final[tuple[tuple[str, str, Callable[[bytes], Message]], ...]] = (
@@ -40,6 +41,7 @@ def convert_rows(database: Database, mailbox: Mailbox, now: float) -> None:
 
     with database.transaction():
         _convert_messages(database)
+        _convert_reports(database)
         _add_codes(database)
         _mark_replace_one_expenses(database)
         standing_approvals.convert_standing_approvals(database)
@@ -69,6 +71,18 @@ def _convert_messages(database: Database) -> None:
             except _DAMAGE:
                 continue
             database.write(f"UPDATE {table} SET {column} = ? WHERE run = ?", converted, run)  # noqa: S608
+
+
+def _convert_reports(database: Database) -> None:
+    """Encode the progress reports among each run's events with today's classes."""
+    for (run,) in database.read("SELECT DISTINCT run FROM events WHERE data IS NOT NULL"):
+        for number, frame in database.read("SELECT number, data FROM events WHERE run = ? AND data IS NOT NULL", run):
+            try:
+                converted = upgrade_message(frame)
+            except _DAMAGE:
+                continue
+            if converted is not frame:
+                database.write("UPDATE events SET data = ? WHERE number = ?", converted, number)
 
 
 def _add_codes(database: Database) -> None:

@@ -53,7 +53,7 @@ from hansa.vertical.inference.service_messages import (
     ServiceClosed,
     ServiceQuestion,
 )
-from hansa.vertical.inference.service_state import SECONDS_PER_DAY, ServiceState, ServiceStateV1
+from hansa.vertical.inference.service_state import SECONDS_PER_DAY, ServiceState
 from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.scorecard import disclosure, reasons
@@ -221,7 +221,6 @@ class PredictionService(Protocol):
                 starts=True,
                 owns_data=True,
                 saves=ServiceState,
-                also_saves=(ServiceStateV1,),
                 row_dependence="none",
             ),
             "host": Role(
@@ -232,7 +231,6 @@ class PredictionService(Protocol):
                 owns_data=True,
                 peers=True,
                 saves=ServiceState,
-                also_saves=(ServiceStateV1,),
                 row_dependence="none",
             ),
         }

@@ -67,7 +67,7 @@ async def run_guest(protocol: ServiceSettings, me: Party) -> None:
     reasons.check_sharing(me, card, protocol.share_reasons)
 
     source = CurrentTable(me, part, protocol.align)
-    state = await recover_state(me, source, protocol.align)
+    state = recover_state(me)
     if state is None:
         state = await start_state(me, await source.read(), protocol.align, protocol.days)
         await check_same_model(me, part, protocol.align.deadline)

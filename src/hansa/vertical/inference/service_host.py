@@ -61,7 +61,7 @@ async def run_host(protocol: ServiceSettings, me: Party) -> None:
 
     source = CurrentTable(me, part, protocol.align)
     host = _Host(protocol, me, part, card if me.name in protocol.share_reasons else None, source)
-    state = await recover_state(me, source, protocol.align)
+    state = recover_state(me)
     if state is None:
         state = await start_state(me, await source.read(), protocol.align, protocol.days)
         host.prepare_lookups()

@@ -11,7 +11,6 @@ from typing import Final, Protocol
 
 import msgspec
 import numpy as np
-from msgspec.structs import asdict
 
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -19,7 +18,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.errors import DataError
 from hansa.vertical.engine.aligned_rows import Alignment
 from hansa.vertical.inference.lookup import TagList
-from hansa.vertical.inference.service_table import CurrentTable, Table
+from hansa.vertical.inference.service_table import Table
 from hansa.vertical.psi.protocol import PSI
 
 _CHECKPOINT_INTERVAL: Final = 256
@@ -44,8 +43,8 @@ class ServiceSettings(Protocol):
     def share_reasons(self) -> tuple[str, ...]: ...
 
 
-class _Checkpoint(Message, frozen=True):
-    """What a party's checkpoint holds in every release.
+class ServiceState(Message, frozen=True, omit_defaults=True, kw_only=True):
+    """A party's checkpoint.
 
     Args:
         agreement: identifies the run and attempt that ``round`` and ``keys`` belong to.
@@ -53,16 +52,23 @@ class _Checkpoint(Message, frozen=True):
         round: the sequence number of the last query.
         keys: a host's pairwise mask key with each other host, and whether this host subtracts that mask.
         served: the number of rows that a host served in each hour of its clock, up to a day back.
+        aligned_ids: the digest of each aligned row's id, by which the party finds it after its table has changed.
+        lists: at the guest, its copy of each host's list for lookups.
+        ends: when the period of a service with ``days`` ends, on the party's clock.
     """
 
+    tag = "hansa.service-state/2"
     discloses = "nothing: it stays with the party"
 
     agreement: bytes
     alignment: Alignment
     round: int
-    # Stored checkpoints have these fields, and a lambda keeps a field in the encoding despite omit_defaults.
+    # The tag's encoding has these fields even if they are empty, and a lambda keeps a field in it despite omit_defaults.
     keys: list[tuple[bytes, bool]] = msgspec.field(default_factory=lambda: [])  # noqa: PIE807
     served: list[tuple[int, int]] = msgspec.field(default_factory=lambda: [])  # noqa: PIE807
+    aligned_ids: Tensor
+    lists: dict[str, TagList] = msgspec.field(default_factory=lambda: {})  # noqa: PIE807
+    ends: float | None = None
 
     def table(self) -> dict[str, Array]:
         """Return the number of rows that the host served in each hour of its clock."""
@@ -70,28 +76,6 @@ class _Checkpoint(Message, frozen=True):
             "hour": np.array([hour for hour, _ in self.served]),
             "rows": np.array([rows for _, rows in self.served]),
         }
-
-
-class ServiceStateV1(_Checkpoint, frozen=True):
-    """A stored checkpoint that has the indices of the aligned rows, but not their ids. It is read, and never written."""
-
-    tag = "hansa.service-state/1"
-
-
-class ServiceState(_Checkpoint, frozen=True, kw_only=True, omit_defaults=True):
-    """A party's checkpoint.
-
-    Args:
-        aligned_ids: the digest of each aligned row's id, by which the party finds it after its table has changed.
-        lists: at the guest, its copy of each host's list for lookups.
-        ends: when the period of a service with ``days`` ends, on the party's clock.
-    """
-
-    tag = "hansa.service-state/2"
-
-    aligned_ids: Tensor
-    lists: dict[str, TagList] = msgspec.field(default_factory=lambda: {})  # noqa: PIE807
-    ends: float | None = None
 
     def find_timeout(self, idle: float, now: float) -> float:
         """Return the seconds for which the party waits for the next request or query."""
@@ -107,23 +91,15 @@ def is_checkpoint_due(earlier_round: int, round: int) -> bool:
     return round // _CHECKPOINT_INTERVAL > earlier_round // _CHECKPOINT_INTERVAL
 
 
-async def recover_state(me: Party, source: CurrentTable, settings: PSI) -> ServiceState | None:
+def recover_state(me: Party) -> ServiceState | None:
     """Return the party's checkpoint; None if this attempt at the run has none, and so has yet to align the rows."""
     saved = me.saved
-    if not isinstance(saved, _Checkpoint) or saved.agreement != me.agreement:
-        return None
-    if isinstance(saved, ServiceState):
-        return saved
-
-    # This checkpoint has only the indices of the rows, so their ids come from the table.
-    table = await source.read()
-    aligned = await table.rows.align(settings, saved.alignment)
-    return ServiceState(**asdict(saved), aligned_ids=Tensor(table.id_digests[aligned.rows]))
+    return saved if isinstance(saved, ServiceState) and saved.agreement == me.agreement else None
 
 
 async def start_state(me: Party, table: Table, settings: PSI, days: float) -> ServiceState:
     """Align the party's rows for a new attempt at the run, which keeps the quota and the period of an earlier one."""
-    saved = me.saved if isinstance(me.saved, _Checkpoint) else None
+    saved = me.saved if isinstance(me.saved, ServiceState) else None
 
     # A new attempt uses fresh keys: an interrupted one may have used its own for queries after the last checkpoint.
     aligned = await table.rows.align(settings)
@@ -133,7 +109,9 @@ async def start_state(me: Party, table: Table, settings: PSI, days: float) -> Se
     if not np.array_equal(table.index.find(aligned_ids.array), aligned.rows):
         raise DataError("align.key does not tell the aligned ids apart; use the key of the run in [inputs] alignment")
 
-    ends = saved.ends if isinstance(saved, ServiceState) else None
+    ends = None if saved is None else saved.ends
     if days and ends is None:
         ends = me.now() + days * SECONDS_PER_DAY
-    return ServiceState(me.agreement, aligned.alignment, 0, served=served, aligned_ids=aligned_ids, ends=ends)
+    return ServiceState(
+        agreement=me.agreement, alignment=aligned.alignment, round=0, served=served, aligned_ids=aligned_ids, ends=ends
+    )

@@ -223,13 +223,8 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
     ],
     "progress": [
         PROGRESS,
-        ("hansa.progress/2", PROGRESS[1] | VERDICT_DETAILS),
-        ("hansa.pooled-progress/1", PROGRESS[1] | COUNTS),
-        ("hansa.pooled-progress/2", PROGRESS[1] | COUNTS | VERDICT_DETAILS),
-        ("hansa.assessed-progress/1", PROGRESS[1] | VERDICT_DETAILS | {"assessments": [b'{"source":"parties"}']}),
-        ("hansa.progress/3", PROGRESS[1] | VERDICT_DETAILS | NOTES),
-        ("hansa.pooled-progress/3", PROGRESS[1] | COUNTS | VERDICT_DETAILS | NOTES),
-        ("hansa.assessed-progress/2", PROGRESS[1] | VERDICT_DETAILS | {"assessments": [b'{"source":"parties"}']} | NOTES),
+        ("hansa.pooled-progress/1", PROGRESS[1] | VERDICT_DETAILS | NOTES | COUNTS),
+        ("hansa.assessed-progress/1", PROGRESS[1] | VERDICT_DETAILS | NOTES | {"assessments": [b'{"source":"parties"}']}),
     ],
 }  # fmt: skip
 """One message of each class, grouped by where in the protocol it is accepted."""
