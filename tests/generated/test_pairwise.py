@@ -50,7 +50,7 @@ def list_levels():
 @functools.cache
 def is_valid_plan(*parts):
     try:
-        with warnings.catch_warnings(action="error"):  # a protocol that ignored its stages in 0.1.0 only warns
+        with warnings.catch_warnings(action="error"):
             make_plan(*parts)
     except ConfigError, UserWarning:
         return False

@@ -22,10 +22,8 @@ from hansa.errors import ConfigError
 from hansa.incentives import Attribution, payouts
 from hansa.incentives.coalition_values import compute_values
 from hansa.learners.boosting.gradient_boosting import ValidationRows
-from hansa.plan.plan import avoid_retraining, parse
+from hansa.plan.plan import parse
 from hansa.privacy.statement import statement
-from hansa.remote.federation import _read_plan
-from hansa.remote.roster import fix_roster
 from hansa.testing import LeastSquares, laws, loopback, regression
 from tests.generated.protocols.stale_keys import find_stale_keys
 from tests.vertical.row_parts import divide_rows
@@ -337,53 +335,16 @@ def test_policy_judges_the_coalitions(aggregation, policy, refused):
     assert [obstacle.setting for obstacle in list_obstacles(Policy(**allowed, **policy), plan, request)] == refused
 
 
-@pytest.mark.parametrize(("table", "method"), [("{}", "retraining"), ('{ method = "gtg_shapley" }', "gtg_shapley")])
+@pytest.mark.parametrize(
+    ("table", "method"),
+    [("{}", "retraining"), ('{ method = "auto" }', "retraining"), ('{ method = "gtg_shapley" }', "gtg_shapley")],
+)
 def test_a_file_retrains_unless_it_names_another_method(table, method):
     plan, _ = parse(f'learner = "softmax"\n[protocol]\nname = "fedavg"\nattribution = {table}', {})
     resolved = plan.for_parties(4)
 
     assert resolved.protocol.attribution.method == method
     assert parse(resolved.to_toml(), {})[0].digest == resolved.digest
-
-
-@pytest.mark.parametrize(
-    ("protocol", "parties"),
-    [(hs.FedAvg(), 11), (hs.FedPer(), 4), (hs.FedAvg(evaluation=hs.Evaluation(held_out_clients=1)), 4)],
-)
-def test_auto_is_a_diagnostic_where_it_cannot_retrain(protocol, parties):
-    plan = hs.Plan(replace(protocol, attribution=Attribution("auto")), hs.learners.MLP()).for_parties(parties)
-    assert plan.protocol.attribution == Attribution("gtg_shapley")
-
-
-def make_parties(test):
-    x = np.random.default_rng(0).normal(size=(3, 60, 2))
-    return hs.data.from_function(lambda party: (x[party], (x[party, :, 0] > 0).astype(int)), parties=3, test=test)
-
-
-def make_open_plan(**settings):
-    """Return a plan that leaves the choice of the method to the run."""
-    return hs.Plan(
-        hs.FedAvg(rounds=2, cohort=3, attribution=Attribution("auto")), hs.learners.Softmax(classes=2), **settings
-    )
-
-
-@pytest.mark.parametrize(("test", "method"), [(0.0, "gtg_shapley"), (0.3, "retraining")])
-def test_auto_retrains_only_with_test_rows(test, method):
-    data = make_parties(test)
-    run = hs.simulate(make_open_plan(), data).raise_if_failed()
-    assert run.plan.protocol.attribution.method == method and len(get_values(run)) == 3
-
-
-def test_auto_retrains_under_a_budget():
-    plan = make_open_plan(privacy=hs.privacy.PrivacyBudget(4.0, unit="example"))
-    assert avoid_retraining(plan).for_parties(3).protocol.attribution.retrains
-
-
-def test_auto_is_submitted_as_a_diagnostic():
-    notes = []
-    source = fix_roster(None, _read_plan(make_open_plan(), {}, None), notes.append)
-    assert parse(source.text, {})[0].protocol.attribution == Attribution("gtg_shapley")
-    assert len(notes) == 1 and "diagnostics" in notes[0]
 
 
 @pytest.mark.parametrize("min_coalition", [1, 4])

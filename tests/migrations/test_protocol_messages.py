@@ -18,6 +18,7 @@ from hansa.migrations.protocol_messages import find_counted_name, upgrade_messag
 from hansa.simulation.engine.checkpoint import LENGTH_PREFIX_BYTES, Snapshot, Standing
 from hansa.simulation.engine.journal import Journal, JournalMismatch
 from hansa.vertical.inference.service_state import ServiceState
+from hansa.vertical.linear.he_messages import Begin, CoordinatorKey
 from tests.releases.harness import HERE, read_json
 
 FLAG = Tensor(np.array(True))
@@ -81,6 +82,8 @@ def test_compound_query_loses_the_release_of_its_machines():
         ("hansa.pooled-progress/2", PooledProgress, ()),
         ("hansa.pooled-progress/3", PooledProgress, ()),
         ("hansa.assessed-progress/2", AssessedProgress, ()),
+        ("hansa.regression-begin/1", Begin, ("count_features",)),
+        ("hansa.coordinator-key/1", CoordinatorKey, ("count_features",)),
         ("hansa.service-state/1", ServiceState, ()),
         ("hansa.truncated-valuation-state/1", ValuationState, ("evidence",)),
     ],

@@ -24,7 +24,6 @@ from hansa.errors import ConfigError
 from hansa.learners.metrics import Metric
 
 Method = Literal[
-    "auto",
     "retraining",
     "shapley",
     "comfedsv",
@@ -36,8 +35,6 @@ Method = Literal[
 ]
 MAX_RETRAINED_PARTIES: Final = 50
 """The largest number of parties that are valued by retraining, which then takes 3,626 trainings for each seed."""
-MAX_AUTO_PARTIES: Final = 10
-"""The largest number of parties for which the method ``"auto"`` retrains."""
 MAX_COMFEDSV_PARTIES: Final = 12
 """The maximum number of parties in a ComFedSV run, for which the server stores 4,096 utilities per round."""
 MOST_PLAYERS: Final = 16
@@ -138,9 +135,7 @@ class Attribution(RecordsSettings):
     'shapley'
 
     Args:
-        method: ``"retraining"``, or a diagnostic from the table. ``"auto"``
-            retrains behind a secure sum or under a privacy budget, and in a simulation of up to 10 parties with test rows
-            if the plan allows it. Otherwise it is ``"gtg_shapley"``.
+        method: ``"retraining"``, or a diagnostic from the table.
         metric: one of the learner's metrics. By default a diagnostic uses the loss, and retraining the first of
             ``roc_auc``, ``accuracy``, ``r2``, ``c_index`` and the loss that the run reports.
         seeds: for retraining, how often each coalition is trained. The standard error needs at least 2.
@@ -171,8 +166,6 @@ class Attribution(RecordsSettings):
         validation.count("Attribution.parties", self.parties, least=0)
         if self.min_coalition is not None:
             validation.count("Attribution.min_coalition", self.min_coalition)
-        if self.is_automatic and self.has_retraining_settings:
-            object.__setattr__(self, "method", "retraining")
         if self.retrains and self.parties > MAX_RETRAINED_PARTIES:
             raise ConfigError(
                 f"Attribution: retraining values at most {MAX_RETRAINED_PARTIES} parties, not {self.parties}; for a"
@@ -181,13 +174,8 @@ class Attribution(RecordsSettings):
 
     @property
     def retrains(self) -> bool:
-        """Whether the parties are valued by retraining. A plan resolves ``"auto"`` once it knows their number."""
+        """Whether the parties are valued by retraining."""
         return self.method == "retraining"
-
-    @property
-    def is_automatic(self) -> bool:
-        """Whether the plan is to choose the method."""
-        return self.method == "auto"
 
     @property
     def has_retraining_settings(self) -> bool:
@@ -205,11 +193,7 @@ class Attribution(RecordsSettings):
 
     def for_all_parties(self) -> Attribution:
         """Return the setting for a horizontal protocol, whose plan needs the number of parties to account for retraining."""
-        if self.is_automatic or self.retrains:
-            return replace(
-                self, method="auto" if self.is_automatic else self.method, parties=self.parties or PartyShare()
-            )
-        return self
+        return replace(self, parties=self.parties or PartyShare()) if self.retrains else self
 
     @property
     def invites_all(self) -> bool:

@@ -230,6 +230,7 @@ def update_metadata(path: Path, entries: Mapping[str, str]) -> None:
 
 def _serialize_format(layout: Layout) -> dict[str, str]:
     """Return the metadata entries that every model file has: its format's markers, and the layout."""
+    # Owners approve a submitted model by the digest of its file, so a newer version than it needs would void their approvals.
     if layout.bends:
         version = formats.BENT_MODEL
     elif layout.scaling:

@@ -22,6 +22,8 @@ def upgrade_manifest(stored: dict[str, Any]) -> dict[str, Any]:
 
     >>> upgrade_manifest({"simulation": {"node": {"min_rows": 5, "at_node": True}}})
     {'simulation': {'node': {'min_rows': 5, 'check_inference': True}}}
+    >>> upgrade_manifest({"simulation": {"node": {"rules": {}}}})
+    {'simulation': {'node': {'rules': {'check_implied_counts': True}}}}
     """
     if stored.get("format") not in (None, FIRST_FORMAT):
         return stored
@@ -43,6 +45,10 @@ def _upgrade_simulation(simulation: Mapping[str, Any]) -> dict[str, Any]:
     match simulation:
         case {"node": {"at_node": checks_inference, **checker}}:
             upgraded["node"] = {**checker, "check_inference": checks_inference}
+
+    match upgraded:
+        case {"node": {"rules": dict(rules)} as checker}:  # this rule was omitted if it was true
+            upgraded["node"] = {**checker, "rules": {"check_implied_counts": True, **rules}}
 
     if "attacks" in simulation:
         upgraded |= upgrade_plan({"attacks": simulation["attacks"]})

@@ -6,6 +6,7 @@
   server's request no longer has an entry that asks for one.
 - The answers that a study or a driver already has get today's column names.
 - A progress report had another tag if it had codes or notes. Those are now optional fields of every report.
+- The first messages of a vertical regression said whether the hosts count their features, which they now always do.
 - The checkpoints of a prediction service up to 0.4.0, and of a valuation in 0.6.0, had classes of their own. Their runs do not
   resume, so they need only open.
 """
@@ -36,6 +37,8 @@ _Fields: TypeAlias = dict[str, Any]
 
 _PEERS_ENTRIES: Final = ("@parties have 0.5", "@peers protocol")
 _SCORES_TAG: Final = "hansa.scores/1"
+_BEGIN_TAG: Final = "hansa.regression-begin/1"
+_KEY_TAG: Final = "hansa.coordinator-key/1"
 _REPORTS: Final[Mapping[str, type[Progress]]] = {
     "hansa.progress/2": Progress,
     "hansa.progress/3": Progress,
@@ -44,7 +47,7 @@ _REPORTS: Final[Mapping[str, type[Progress]]] = {
     "hansa.assessed-progress/2": AssessedProgress,
 }
 """Today's class for each former tag of a progress report."""
-_FORMER_OUTLINES: Final = tuple(f"{tag} ".encode() for tag in (_SCORES_TAG, *_REPORTS))
+_FORMER_OUTLINES: Final = tuple(f"{tag} ".encode() for tag in (_SCORES_TAG, _BEGIN_TAG, _KEY_TAG, *_REPORTS))
 """How a journal's entry begins for a sent message that has another tag and size today."""
 _PREDECESSORS: Final = {
     "SiteEvaluation": ("Scores", "PeerScores", "Measured", "Examined"),
@@ -129,6 +132,12 @@ def _convert_report(frame: Frame) -> Message:
     return from_fields(fields, kind)
 
 
+def _convert_regression_start(frame: Frame) -> Message:
+    from hansa.vertical.linear.he_messages import Begin, CoordinatorKey
+
+    return Begin() if tag_in(frame) == _BEGIN_TAG else CoordinatorKey(open_fields(frame)["numbers"])
+
+
 def _convert_service_state(frame: Frame) -> Message:
     from hansa.vertical.inference.service_state import ServiceState
 
@@ -202,6 +211,8 @@ def _without_release(state: _Fields) -> _Fields:
 _CONVERSIONS: Final[Mapping[str, Callable[[Frame], Message | None]]] = {
     **dict.fromkeys(_REPORTS, _convert_report),
     _SCORES_TAG: _convert_scores,
+    _BEGIN_TAG: _convert_regression_start,
+    _KEY_TAG: _convert_regression_start,
     "hansa.evaluate-task/2": _convert_evaluate_task,
     "hansa.inquiry/1": _convert_inquiry,
     "hansa.compound-checkpoint/1": _convert_compound_checkpoint,

@@ -600,15 +600,6 @@ def count_population(plan: Plan, parties: int) -> Plan:
     return replace(plan, **originals, privacy=plan.privacy.with_population(parties))
 
 
-def avoid_retraining(plan: Plan) -> Plan:
-    """Return the plan with per-round attribution, if it leaves the method open."""
-    if plan.privacy is not None:  # a budget covers no credits of single rounds
-        return plan
-
-    protocol = plan.protocol.avoid_retraining(plan.aggregation)
-    return plan if protocol is plan.protocol else replace(plan, protocol=protocol)
-
-
 def load(path: str | Path, tables: Mapping[str, Any]) -> tuple[Plan, dict[str, Any]]:
     """Read a TOML plan and any additional tables in its file.
 

@@ -28,7 +28,7 @@ from hansa.deployment.placement import Deployment
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import ConfigError, NotAuthorized, join_names
 from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
-from hansa.plan.plan import avoid_retraining, count_population
+from hansa.plan.plan import count_population
 from hansa.remote.plan_source import Notify, PlanSource
 
 _CLIENT_ROLE: Final = "client"
@@ -43,27 +43,9 @@ def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> 
     if source.is_fitted:
         return source
 
-    source = _settle_attribution(source, notify)
     if list_shares(_read_protocol(source)) or list_shares(source.deployment):
         source = resolve_for_nodes(source, client.list_nodes(credentials), notify)
     return replace(_fit_stages(credentials, source), is_fitted=True)
-
-
-def _settle_attribution(source: PlanSource, notify: Notify) -> PlanSource:
-    """Choose per-round attribution if the plan names no method, and the server sees the updates.
-
-    Attribution by retraining would have each site train alone, which nodes refuse.
-    """
-    if source.plan is None:
-        return source
-
-    plan = avoid_retraining(source.plan)
-    if plan is source.plan:
-        return source
-
-    notify('attribution: the credits will be diagnostics of each round; for payouts, set method = "retraining"')
-    table = {**source.table, "protocol": plans.plain(plan)["protocol"]}
-    return replace(source, table=table, text=plans.to_toml(table), plan=plan)
 
 
 def _fit_stages(credentials: Credentials, source: PlanSource) -> PlanSource:

@@ -27,7 +27,6 @@ from hansa.data.site.indicators import list_indicator_groups
 from hansa.data.training_check import check_table, describe_check, needs_check
 from hansa.errors import DataError, PlanError
 from hansa.plan import Plan
-from hansa.plan.plan import avoid_retraining
 from hansa.simulation.plan_data import prepare_data, prepare_roles
 
 
@@ -187,9 +186,6 @@ def _make_roster(name: str, role: Role, data: Mapping[str, FederatedData]) -> Se
 def resolve_for_data(plan: Plan, data: FederatedData | Dataset | Mapping[str, FederatedData | Dataset]) -> Plan:
     """Return the plan for the parties of this data; see :meth:`~hansa.plan.Plan.for_parties`."""
     if isinstance(data, FederatedData):
-        diagnostic = avoid_retraining(plan)
-        if diagnostic is not plan and not len(data.central_test):  # nothing would score a coalition's model
-            plan = diagnostic
         return plan.for_parties(len(data))
     if not plan.shares and not plan.aggregation.is_secure and plan.privacy is None:
         return plan

@@ -1,12 +1,10 @@
-"""Neither a client's memo nor the form of its stored state changes the model."""
+"""A client's memo does not change the model."""
 
 import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.core.tensor import Tensor
-from hansa.horizontal.gbdt import client
-from hansa.horizontal.gbdt.local_rows import LocalRows, RowScores
+from hansa.horizontal.gbdt.local_rows import LocalRows
 from hansa.learners.boosting.binning import Bins
 
 
@@ -30,14 +28,3 @@ def test_each_client_bins_its_rows_once(monkeypatch):
     monkeypatch.setattr(Bins, "_bin_block", lambda bins, x: sizes.append(len(x)) or bin_block(bins, x))
     train()
     assert sizes.count(100) == 3
-
-
-def test_training_continues_from_the_state_of_0_4(monkeypatch):
-    expected, add_trees = train(), client._add_trees
-
-    def store_as_before(learner, rows, *arguments):
-        state = add_trees(learner, rows, *arguments)
-        return RowScores(state.number, Tensor(rows.bin(state)), state.scores)
-
-    monkeypatch.setattr(client, "_add_trees", store_as_before)
-    assert train().equals(expected)

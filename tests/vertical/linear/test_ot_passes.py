@@ -95,7 +95,7 @@ def test_scores_beyond_the_range_of_the_sigmoid_fail_the_run(monkeypatch):
         hs.simulate(make_plan(), to_parties(*draw_tables("separated", rows=200))).raise_if_failed()
 
 
-def test_the_new_edition_needs_no_unreviewed_scheme():
+def test_the_defaults_need_no_unreviewed_scheme():
     constructions = list_component_constructions(make_plan(align=hs.vertical.PSI(method="ecdh")).protocol)
     assert [used.name for used in constructions if not (used.published or used.supplementary)] == []
 

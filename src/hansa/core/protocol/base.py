@@ -77,10 +77,6 @@ class Protocol(RecordsSettings, ABC):
         """
         return self
 
-    def avoid_retraining(self, aggregation: Aggregation[Any, Any]) -> Protocol:
-        """Return the protocol with per-round attribution, if it names no method and the server sees the updates."""
-        return self
-
     def list_analyses(self, aggregation: Aggregation[Any, Any]) -> Sequence[tuple[Protocol, Aggregation[Any, Any]]]:
         """Return the analytics protocols that a driver may run beside training, each once, with their aggregations."""
         return ()

@@ -45,12 +45,8 @@ def record_clients(counted: dict[str, int], clients: Sequence[str]) -> dict[str,
 
 
 def have_clients_changed(counted: dict[str, int], clients: Sequence[str]) -> bool:
-    """Return whether a checkpoint's ``counted`` was, or may have been, written with other clients."""
-    if _ROSTER in counted:
-        return counted[_ROSTER] != _digest(clients)
-
-    # A checkpoint without the digest shows only who has contributed.
-    return bool(counted) and set(counted) != set(clients)
+    """Return whether a checkpoint's ``counted`` was written with other clients."""
+    return counted.get(_ROSTER) != _digest(clients)
 
 
 def init_slots(algorithm: Algorithm, params: Params) -> dict[str, Tensor]:

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from msgspec.structs import replace as replaced
 
-from hansa.aggregation.attribution import MAX_AUTO_PARTIES, Attribution
+from hansa.aggregation.attribution import Attribution
 from hansa.aggregation.compression.downlink import Broadcast
 from hansa.aggregation.robust import Rule
 from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement
@@ -347,31 +347,14 @@ class Synchronous(ValuesClients):
         return replace(self, allowance=allowance, evaluation=replace(self.evaluation, parties=0))
 
     def adapt_to(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Protocol:
-        # Only the attribution depends on the other components. An automatic one retrains coalitions where that is
-        # possible, and otherwise falls back to the diagnostic that values each round's updates.
-        attribution = self.attribution
-        if attribution is None or not (attribution.retrains or attribution.is_automatic):
+        if self.attribution is None or not self.attribution.retrains:
             return self
 
-        try:
-            self._check_retraining(attribution, learner)
-            return replace(self, attribution=choose_coalitions(self, aggregation))
-        except ConfigError:
-            diagnostic = self.avoid_retraining(aggregation)
-            if diagnostic is self:
-                raise
-            return diagnostic
+        self._check_retraining(learner)
+        return replace(self, attribution=choose_coalitions(self, aggregation))
 
-    def avoid_retraining(self, aggregation: Aggregation[Any, Any]) -> Protocol:
-        hides_updates = aggregation.is_secure and aggregation.group_size is None
-        if self.attribution is None or not self.attribution.is_automatic or hides_updates:
-            return self
-        return replace(self, attribution=Attribution("gtg_shapley", self.attribution.metric))
-
-    def _check_retraining(self, attribution: Attribution, learner: Learner) -> None:
+    def _check_retraining(self, learner: Learner) -> None:
         """Reject the settings under which a coalition cannot train one model that all parties can score."""
-        if not attribution.retrains and attribution.parties > MAX_AUTO_PARTIES:
-            raise ConfigError(f'attribution: {attribution.parties} sites take long to value; set method = "retraining"')
         if isinstance(self.sampling, Fixed | Weighted):
             raise ConfigError(
                 f"attribution: retraining chooses the sites itself; remove {type(self.sampling).__name__} sampling"
@@ -426,7 +409,7 @@ class Synchronous(ValuesClients):
                 " remove the noise, or use FedAvg"
             )
 
-        if self.attribution is not None and not self.attribution.is_automatic:  # the plan will resolve and check that
+        if self.attribution is not None:
             self._check_attribution(self.attribution, algorithm, aggregation)
 
     def _check_attribution(
@@ -454,7 +437,7 @@ class Synchronous(ValuesClients):
     def _reject_single_model_settings(self) -> None:
         """Reject the settings that act on the global model alone, in a run whose clients train one for each penalty."""
         attribution = self.attribution
-        values_single_rounds = attribution is not None and not (attribution.retrains or attribution.is_automatic)
+        values_single_rounds = attribution is not None and not attribution.retrains
         is_set = {
             "broadcast": self.broadcast is not None,
             "init_seed": self.init_seed is not None,

@@ -87,8 +87,7 @@ def choose_coalitions(protocol: Any, aggregation: Aggregation[Any, Any]) -> Attr
     Raises:
         ConfigError: the plan cannot train on coalitions.
     """
-    attribution: Attribution = replace(protocol.attribution, method="retraining")
-    protocol = vary(protocol, attribution=attribution)
+    attribution: Attribution = protocol.attribution
     if protocol.evaluation.n_held_out:
         raise ConfigError("attribution: retraining values every party, so none can be held out; remove one of the two")
     if any(isinstance(stage, Mechanism) and isinstance(stage.guarantee(), Correlated) for stage in stages(aggregation)):

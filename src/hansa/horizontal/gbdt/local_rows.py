@@ -61,7 +61,7 @@ class BoostingState(Message, frozen=True, omit_defaults=True):
 
 
 class RowScores(Message, frozen=True):
-    """A stored state that holds the bin indices, shape (columns, rows), and no edges."""
+    """A state with the bin indices, shape (columns, rows), in place of the edges, such as that of a subset of the rows."""
 
     tag = "hansa.row-scores/1"
     discloses = "nothing: it stays with the party"

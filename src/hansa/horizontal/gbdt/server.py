@@ -396,7 +396,7 @@ class FederatedGBDT(ValuesClients):
     def adapt_to(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Protocol:
         if self.attribution is None:
             return self
-        if not (self.attribution.retrains or self.attribution.is_automatic):
+        if not self.attribution.retrains:
             raise ConfigError('attribution: trees have no updates to score in a round; set method = "retraining"')
         return replace(self, attribution=choose_coalitions(self, aggregation))
 

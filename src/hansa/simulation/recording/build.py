@@ -134,8 +134,6 @@ class Determinants:
 
         if settings.node:  # otherwise the checker follows from the plan and the data
             table["node"] = asdict(self.checker) if self.checker else {}
-            if self.checker and self.checker.rules.check_implied_counts:  # a manifest omits these two defaults
-                del table["node"]["rules"]["check_implied_counts"]
         if self.owner_requests:
             table["asked"] = {party: _digest_messages(requests) for party, requests in self.owner_requests.items()}
 
@@ -200,7 +198,7 @@ def find_mismatches(recorded: Manifest, current: Manifest) -> list[str]:
 
 
 def has_other_size(recorded: Manifest, current: Manifest) -> bool:
-    """Return whether the numbers of parties or examples differ, which is all that older folders know of their data."""
+    """Return whether the numbers of parties or examples differ, which is all that a folder without a manifest shows."""
     if "" not in recorded.data or "" not in current.data:
         return False
 

@@ -55,13 +55,11 @@ class ValuesHosts(Protocol):
         return None if self.attribution is None else self.attribution.coalitions
 
     def adapt_to(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Protocol:
-        if self.attribution is None:
-            return self
-        if not (self.attribution.retrains or self.attribution.is_automatic):
+        if self.attribution is not None and not self.attribution.retrains:
             raise ConfigError(
                 'attribution: a vertical run has no updates to score in a round; set method = "retraining"'
             )
-        return replace(self, attribution=replace(self.attribution, method="retraining"))
+        return self
 
     def add_valuation(self, roles: Mapping[str, Role]) -> Mapping[str, Role]:
         """Return the protocol's roles with the valuation, if it has one."""

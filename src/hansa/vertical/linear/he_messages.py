@@ -7,14 +7,12 @@ from hansa.core.protocol import Numbered
 from hansa.core.tensor import Tensor
 
 
-class Begin(Message, frozen=True, omit_defaults=True):
+class Begin(Message, frozen=True):
     """The guest's invitation to the coordinator."""
 
-    tag = "hansa.regression-begin/1"
+    tag = "hansa.regression-begin/2"
     discloses = "that the training begins"
     content_kind = "control"
-
-    count_features: bool = False  # whether each host must send the guest a FeatureCount
 
 
 class FeatureCount(Message, frozen=True):
@@ -27,15 +25,14 @@ class FeatureCount(Message, frozen=True):
     count: int
 
 
-class CoordinatorKey(Message, frozen=True, omit_defaults=True):
+class CoordinatorKey(Message, frozen=True):
     """The coordinator's public key. Only the coordinator can decrypt."""
 
-    tag = "hansa.coordinator-key/1"
+    tag = "hansa.coordinator-key/2"
     discloses = "nothing: a public key"
     content_kind = "control"
 
     numbers: list[bytes]
-    count_features: bool = False  # relays that of Begin to the hosts
 
 
 class EncryptedParts(Numbered, frozen=True):

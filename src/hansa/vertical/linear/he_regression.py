@@ -348,14 +348,14 @@ class VerticalRegression(Protocol):
 
 async def _coordinate(protocol: VerticalRegression, me: Party) -> None:
     """Generate the key pair, then decrypt masked gradients and deal the sigmoid's randomness until the run ends."""
-    _, begin = await me.recv(Begin, within=None)
+    await me.recv(Begin, within=None)
     secret = me.secret("key")
     owners = [*me.roster["guest"], *me.roster["host"]]
     public_key = await me.compute(
         _import_he_gradients().derive_public_key, secret, protocol.scheme, protocol.security_level
     )
     encryption = _make_encrypted_glm(protocol, me, public_key)
-    await broadcast(me, owners, CoordinatorKey(public_key, begin.count_features))
+    await broadcast(me, owners, CoordinatorKey(public_key))
 
     while True:
         sender, request = await _receive_request(me, owners, protocol.terms().timeout or 0.0)
@@ -507,14 +507,14 @@ async def _fetch_key(protocol: VerticalRegression, me: Party, part: RegressionPa
         return part
 
     if train.labelled:
-        await me.send(me.roster["coordinator"][0], Begin(count_features=True))
+        await me.send(me.roster["coordinator"][0], Begin())
 
     _, key = await expect(me, CoordinatorKey, me.roster["coordinator"], protocol.deadline)
     if train.labelled:
         host_features = await _count_host_features(me, protocol.deadline)
         if part.epoch == 0:  # a resumed training keeps the noise with which it began
             part = replace(part, host_features=host_features)
-    elif key.count_features:
+    else:
         await me.send(me.roster["guest"][0], FeatureCount(train.x.shape[1]))
 
     return replace(part, key=key.numbers)

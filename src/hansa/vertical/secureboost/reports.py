@@ -32,12 +32,9 @@ async def report_last_round(
     """Report the last round. Its metrics are the run's result, so they describe the trees that early stopping keeps."""
     scores = part.test_scores
     assessed_round = part.rounds
-    caveats = []
     if part.best_test_scores is not UNSET:
         scores = part.best_test_scores.array
         assessed_round = best_round
-    elif best_round != part.rounds:  # a stored checkpoint may lack the best round's scores
-        caveats.append(f"it is that of round {assessed_round}, since the run resumed after its best round")
 
     notes = []
     if assessed_round != part.rounds:
@@ -46,7 +43,7 @@ async def report_last_round(
 
     predicted = LOSSES[part.loss].inverse_link(scores)
     assessments = [
-        replace(assessment, round=assessed_round, caveats=[*assessment.caveats, *caveats])
+        replace(assessment, round=assessed_round)
         for assessment in assess_at_guest(me, part.predicts, test.rows, test.y, predicted, label_epsilon)
     ]
     await me.send(OBSERVER, attach_assessments(_describe_round(me, part, test, predicted, notes), assessments))
