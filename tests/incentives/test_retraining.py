@@ -337,7 +337,7 @@ def test_policy_judges_the_coalitions(aggregation, policy, refused):
 
 @pytest.mark.parametrize(
     ("table", "method"),
-    [("{}", "retraining"), ('{ method = "auto" }', "retraining"), ('{ method = "gtg_shapley" }', "gtg_shapley")],
+    [("{}", "retraining"), ('{ method = "gtg_shapley" }', "gtg_shapley")],
 )
 def test_a_file_retrains_unless_it_names_another_method(table, method):
     plan, _ = parse(f'learner = "softmax"\n[protocol]\nname = "fedavg"\nattribution = {table}', {})

@@ -151,6 +151,7 @@ PLANS = {
         ' models = ["<global|common>", "<finetuned|tuned>", "<knn_per|neighbours>"],'
         " <finetune_epochs|tuning_epochs> = 3, <finetune_lr_scale|tuning_rate> = 0.5 } }",
     ),
+    "attribution": horizontal("fedavg", 'attribution = { method = "<retraining|auto>" }'),
     "boosting": f'learner = {{ name = "boosted_trees", {TREE_SIZES}, <num_parallel_tree|forest> = 2,'
     " <subsample|rows> = 0.5, <colsample_bynode|columns> = 0.5 }\n"
     + protocol("boosting", "rounds = 2", "<reveal_histograms|shown> = true"),
