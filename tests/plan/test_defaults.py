@@ -1,5 +1,7 @@
 """The table of defaults fills the settings that a plan leaves open, whatever its line ``defaults`` says."""
 
+from dataclasses import replace
+
 import pytest
 
 import hansa as hs
@@ -8,6 +10,7 @@ from hansa.plan import parse
 from hansa.plan.defaults import conditions, filling
 from hansa.plan.defaults.table import DEFAULTS, Default
 from hansa.plan.plan import format_resolved
+from hansa.privacy import PrivacyBudget
 
 STAGES = """
 protocol = {{ name = "fedavg", cohort = 4 }}
@@ -78,3 +81,41 @@ def test_the_line_defaults_changes_nothing(name, defaults):
 def test_trees_get_the_loss_of_the_stated_task_unless_the_plan_is_stored(lines, loss):
     plan, _ = parse(f'{lines}\nprotocol = "boosting"\nlearner = "boosted_trees"', {})
     assert plan.learner.loss == loss
+
+
+def make_parts(**parts):
+    """Return the arguments of a plan on a table, with these parts in place of its own."""
+    own_parts = {"protocol": hs.FedAvg(rounds=3), "learner": hs.learners.Softmax(), "aggregation": hs.mean()}
+    return {**own_parts, "target": "outcome", **parts}
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        {"learner": hs.learners.MLP()},
+        {"learner": hs.learners.Softmax(epochs=2)},
+        {"protocol": hs.FedAvg(rounds=100)},
+        {"aggregation": hs.clip(5.0) | hs.secure_sum()},
+        {"protocol": hs.FederatedGBDT(), "learner": hs.learners.BoostedTrees(), "aggregation": hs.secure_sum()},
+    ],
+    ids=["other learner", "same learner", "protocol", "aggregation", "trees"],
+)
+def test_a_part_that_replaces_another_gets_its_defaults(parts):
+    plan = hs.Plan(**make_parts())
+    assert replace(plan, **parts) == hs.Plan(**make_parts(**parts))
+
+
+def test_a_budget_that_is_added_gets_its_defaults():
+    budget = PrivacyBudget(epsilon=3.0)
+    plan = replace(hs.Plan(**make_parts()), privacy=budget)
+    assert plan.privacy == hs.Plan(**make_parts(privacy=budget)).privacy
+
+
+def test_a_changed_part_of_a_stored_plan_gets_no_later_default(monkeypatch):
+    stored, _ = parse(format_resolved(hs.Plan(**make_parts())), {})
+    rows = (Default("protocol", ("fedavg", "fedprox"), {"quorum": 0.123}),)
+    monkeypatch.setattr(filling, "DEFAULTS", DEFAULTS._replace(rows=rows))
+
+    longer = replace(stored, protocol=replace(stored.protocol, rounds=9))
+    assert longer.protocol.quorum == stored.protocol.quorum
+    assert replace(stored, protocol=hs.FedProx(rounds=9)).protocol.quorum == 0.123

@@ -104,9 +104,8 @@ def build_plan(
         # Several algorithms reject momentum. They run without it, and the result lists that with their hyperparameters.
         plan = _build_plan_of_choice(benchmark, protocol, {**benchmark.plain_sgd, **changes}, reduced)
 
-    # The stages get their defaults too, so that a secure sum weights the clients as the published mean does.
     if aggregation is not None:
-        plan = replace(plan, aggregation=aggregation, is_resolved=False)
+        plan = replace(plan, aggregation=aggregation)
 
     if "learner" not in plan.protocol.uses:
         raise ConfigError(f"the protocol must train the benchmark's model, but {_name(plan.protocol)} uses no learner")

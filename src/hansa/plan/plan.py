@@ -44,7 +44,7 @@ from hansa.plan.bundled_code import bind_learner, get_written_learner, names_use
 from hansa.plan.checkpoints import bind_digests, check_checkpoints
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.defaults.draft import PlanDraft
-from hansa.plan.defaults.filling import fill_defaults
+from hansa.plan.defaults.filling import fill_defaults, fill_parts, is_new_part
 from hansa.plan.defaults.implied_parts import NoLearner, add_implied_clip, make_plain_mean
 from hansa.plan.defaults.table import PARTS
 from hansa.plan.embeddings import adapt_data_to_embeddings, attach_checkpoints, check_embeddings
@@ -187,12 +187,9 @@ class Plan(RecordsSettings):
 
         self._set(**expand_pretrained(vars(self)))
         self._set(**adapt_data_to_embeddings(vars(self)))
+        if not self._check_types():
+            self._fill_defaults()
         originals = {name: self.get_original(name) for name in PARTS}
-        if not self.is_resolved and not self._check_types():
-            given = PlanDraft.from_fields(vars(self) | originals)
-            filled = fill_defaults(given, get_stated_names(self) or ())
-            self._set(**vars(filled), is_resolved=True, adapted_parts={})
-            originals = {name: getattr(self, name) for name in PARTS}
 
         # Each of these checks relies on the ones before it.
         errors = self._check_types()
@@ -222,6 +219,23 @@ class Plan(RecordsSettings):
 
         self._set(**adapt_to_scaling(self))
         self._set(adapted_parts={name: (original, getattr(self, name)) for name, original in originals.items()})
+
+    def _fill_defaults(self) -> None:
+        """Give a written plan its defaults. In a resolved one, only a part that ``dataclasses.replace`` has put in gets them."""
+        originals = {name: self.get_original(name) for name in PARTS}
+        given = PlanDraft.from_fields(vars(self) | originals)
+        if not self.is_resolved:
+            filled = fill_defaults(given, get_stated_names(self) or ())
+            self._set(**vars(filled), is_resolved=True, adapted_parts={})
+            return
+
+        former_parts = self.adapted_parts
+        replaced = [name for name in PARTS if name in former_parts and originals[name] is not former_parts[name][0]]
+
+        # A new part may change the conditions of the defaults, so the parts that come with it get theirs too.
+        if any(is_new_part(originals[name], former_parts[name]) for name in replaced):
+            filled = fill_parts(given, replaced)
+            self._set(**{name: getattr(filled, name) for name in replaced})
 
     def get_original(self, part: str) -> Any:
         """Return a part, such as ``"aggregation"``, as it was passed to the plan.

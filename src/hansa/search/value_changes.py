@@ -18,9 +18,6 @@ from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import compose
 from hansa.errors import ConfigError, nearest
 from hansa.plan import DataSpec, Plan
-from hansa.plan.defaults.draft import PlanDraft
-from hansa.plan.defaults.filling import fill_defaults
-from hansa.plan.defaults.table import PARTS
 from hansa.search.component_switch import select_kept_settings
 from hansa.search.grid_design import SWITCHABLE
 from hansa.simulation.settings import Simulation
@@ -74,14 +71,13 @@ def is_plain(value: Any) -> bool:
 
 
 def change_plan(plan: Plan, changes: Mapping[str, Any]) -> Plan:
-    """Return a plan with changes, whose parts are adapted to each other anew.
+    """Return a plan with changes, whose parts are adapted to each other again.
 
     Raises:
         ConfigError: a path names no setting, or the result is invalid.
     """
     root = _build_tree(changes)
     parts = {name: plan.get_original(name) for name in plan.adapted_parts}
-    new_parts = [name for name in PARTS if name in root.children and _is_replaced(root.children[name])]
 
     aggregation_node = root.children.pop("aggregation", None)
     if aggregation_node is not None:
@@ -95,18 +91,7 @@ def change_plan(plan: Plan, changes: Mapping[str, Any]) -> Plan:
         else:
             parts[name] = _change(current, _get_hint(Plan, name), node)
 
-    # The other parts have their defaults already.
-    variant = replace(plan, **parts)
-    if not new_parts:
-        return variant
-
-    filled = fill_defaults(PlanDraft.from_fields(vars(variant) | parts), stated_fields=())
-    return replace(plan, **parts | {name: getattr(filled, name) for name in new_parts})
-
-
-def _is_replaced(node: _Node) -> bool:
-    """Return whether the changes put another component in a part's place, and do not only adjust its settings."""
-    return node.value is not _UNSET or "name" in node.children
+    return replace(plan, **parts)
 
 
 def change_simulation(settings: Simulation, changes: Mapping[str, Any]) -> Simulation:

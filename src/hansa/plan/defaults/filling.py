@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import reduce
 from operator import or_
@@ -11,11 +11,12 @@ from typing import Any
 from hansa.config import registry, schema
 from hansa.config.stated import is_stated
 from hansa.core.pipeline import stages
+from hansa.core.stated_settings import get_stated_names
 from hansa.plan.checkpoints import add_implied
 from hansa.plan.defaults import conditions
 from hansa.plan.defaults.draft import PlanDraft
 from hansa.plan.defaults.setting_paths import has_setting, states_setting, with_setting
-from hansa.plan.defaults.table import DEFAULTS, Default
+from hansa.plan.defaults.table import DEFAULTS, PARTS, Default, Part
 from hansa.plan.preparation import may_read_table, prepares_examples
 
 
@@ -27,12 +28,35 @@ def fill_defaults(given: PlanDraft, stated_fields: Collection[str]) -> PlanDraft
         stated_fields: the names of the plan's own fields that were stated.
     """
     plan = _fill_own_fields(given, stated_fields)
+    plan = fill_parts(plan, PARTS)
+    return _fill_budget(plan)
+
+
+def fill_parts(given: PlanDraft, parts: Collection[Part]) -> PlanDraft:
+    """Return a plan in which these parts have their defaults."""
+    plan = given
     for row in DEFAULTS.rows:
-        if _concerns(row, plan):
+        if row.part in parts and _concerns(row, plan):
             filled_part = _fill_part(row, getattr(plan, row.part), getattr(given, row.part))
             plan = replace(plan, **{row.part: filled_part})
 
-    return _fill_budget(plan)
+    return plan
+
+
+def is_new_part(part: object, former_parts: Sequence[object]) -> bool:
+    """Return whether a part that takes the place of others in a resolved plan has yet to get its defaults.
+
+    ``dataclasses.replace`` keeps a component's class, and its record of the settings that were stated or filled in. So a
+    component is new if it has another class than the former ones, or leaves open a setting that they had.
+    """
+    former_components = [component for former in former_parts for component in stages(former)]
+
+    def is_derived(component: object) -> bool:
+        stated = set(get_stated_names(component) or ())
+        of_same_class = [former for former in former_components if type(former) is type(component)]
+        return any(stated.issuperset(get_stated_names(former) or ()) for former in of_same_class)
+
+    return not all(map(is_derived, stages(part)))
 
 
 def _fill_own_fields(plan: PlanDraft, stated_fields: Collection[str]) -> PlanDraft:
