@@ -85,13 +85,18 @@ def test_every_stage_that_levels_the_weights_is_named() -> None:
     secure_sums = {name: make for name, make in pipelines.MEANS.items() if name.endswith("_sum")}
     settings = ROUNDS | pipelines.COHORT
     for name, make_aggregation in (secure_sums | pipelines.NOISE | pipelines.RULES).items():
+        if name == "secure_sum":  # it follows the algorithm's weights
+            for protocol in (hs.FedAvg(**settings), hs.Scaffold(**settings, weights="examples")):
+                assert not list_weight_conflicts(protocol, make_aggregation())
+            continue
+
         (note,) = list_weight_conflicts(hs.FedAvg(**settings), make_aggregation())
         assert note.severity == "note"
         assert f"but {name} gives" in note.message
         assert ";" not in note.message
 
         conflicts = list_weight_conflicts(hs.Scaffold(**settings, weights="examples"), make_aggregation())
-        assert [conflict.severity for conflict in conflicts] == ([] if name == "secure_sum" else ["warning"])
+        assert [conflict.severity for conflict in conflicts] == ["warning"]
 
 
 @pytest.mark.parametrize(

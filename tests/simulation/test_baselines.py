@@ -57,7 +57,8 @@ def test_baselines_need_a_model() -> None:
 def test_federated_trees_match_central_baseline() -> None:
     rng = np.random.default_rng(0)
     parties = {name: (x := rng.normal(size=(60, 2)), (x.sum(axis=1) > 0).astype(int)) for name in ("a", "b", "c")}
-    plan = hs.Plan(hs.FederatedGBDT(rounds=2), hs.learners.BoostedTrees(max_depth=2), hs.clip(1.0) | hs.secure_sum())
+    lossless = hs.FederatedGBDT(rounds=2, propose_trees=False)
+    plan = hs.Plan(lossless, hs.learners.BoostedTrees(max_depth=2), hs.clip(1.0) | hs.secure_sum())
     run = hs.simulate(plan, hs.data.from_parties(parties), baselines=True).raise_if_failed()
     assert run.baselines["central"]["loss"] == pytest.approx(run.metrics["test_loss"], rel=1e-5)
     assert run.baselines["local only"]["loss"] > run.metrics["test_loss"]

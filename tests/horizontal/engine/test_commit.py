@@ -43,7 +43,10 @@ def assert_states_agree(outcome: hs.Run, atol: float = 1e-5) -> None:
 
     total = np.zeros(size)
     for state in list_client_states(outcome):
-        total += state.slots[slot].array
+        if (
+            state.round
+        ):  # a client that has only agreed on the features' scaling still has the initial state, which is 0
+            total += state.slots[slot].array
         for name, tensor in state.memory.items():
             if name.endswith("/left"):
                 assert slot == "c", "FedDyn keeps no residual"

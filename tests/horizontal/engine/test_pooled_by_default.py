@@ -11,6 +11,7 @@ import hansa as hs
 from hansa.horizontal import Cyclic, FedBuff, Hierarchical
 from hansa.learners import Linear, Softmax
 from hansa.privacy.statement import statement
+from hansa.simulation.plan_data import prepare_data
 from tests.horizontal.engine import pooled_runs
 from tests.horizontal.engine.pooled_runs import FEDAVG, SECURE, compute_auc, make_data, predict
 
@@ -88,7 +89,7 @@ def test_headline_is_that_of_the_pooled_rows(make, classes, simulate):
     run, seen = simulate(plan, data)
     (assessment,) = list_pooled(run)
 
-    test = data.central_test
+    test = prepare_data(run.plan, data).central_test  # the plan splits and standardizes the table
     if classes:
         expected = metrics.roc_auc_score(test.y, predict(plan.learner, run.params, test), sample_weight=test.weights)
         assert run.metrics["party_roc_auc"] == pytest.approx(expected, abs=0.002)

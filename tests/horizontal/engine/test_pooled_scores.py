@@ -20,6 +20,7 @@ from hansa.learners.evaluation.assessing import assess
 from hansa.learners.evaluation.coarse_totals import coarsen
 from hansa.learners.evaluation.score_totals import make_layout, sum_scores
 from hansa.privacy.statement import statement
+from hansa.simulation.plan_data import prepare_data
 from tests.horizontal.engine import pooled_runs
 from tests.horizontal.engine.pooled_runs import FEDAVG, SECURE, compute_auc, make_data, predict
 
@@ -82,7 +83,7 @@ def test_default_metrics_pool_weighted_rows(simulate):
     data = hs.data.load(table, target="y", weight="w").partition(hs.data.IID(), parties=3)
     run, _ = simulate(hs.Plan(FEDAVG, Softmax(metrics=["auto"]), SECURE), data)
 
-    test = data.central_test
+    test = prepare_data(run.plan, data).central_test  # the plan splits and standardizes the table
     expected = metrics.roc_auc_score(test.y, predict(RANKING, run.params, test), sample_weight=test.weights)
     assert run.metrics["party_roc_auc"] == pytest.approx(expected, abs=0.002)
 

@@ -203,7 +203,7 @@ def test_the_memory_for_sorted_columns_changes_no_model(loss, monkeypatch) -> No
 def test_the_number_of_bins_follows_the_pooled_rows(tmp_path, setting, rows, bins):
     path = tmp_path / "plan.toml"
     path.write_text(
-        '[[aggregation]]\nname = "secure_sum"\n[protocol]\nname = "boosting"\nrounds = 1\n'
+        '[[aggregation]]\nname = "secure_sum"\n[protocol]\nname = "boosting"\nrounds = 1\npropose_trees = false\n'
         f'[learner]\nname = "boosted_trees"\n{setting}'
     )
     plan = hs.Plan.load(path)

@@ -57,7 +57,7 @@ def test_compact_messages_give_the_same_model(monkeypatch, loss):
     y = 9 + x[:, 0] + 2 * x[:, -8]
     x[::7, [0, -8]] = np.nan
     data = hs.data.arrays(x, y, missing="keep").partition(hs.data.IID(), parties=3)
-    plan = hs.Plan(hs.FederatedGBDT(rounds=2), BoostedTrees(loss), hs.secure_sum())
+    plan = hs.Plan(hs.FederatedGBDT(rounds=2, propose_trees=False), BoostedTrees(loss), hs.secure_sum())
     compact = hs.simulate(plan, data)
 
     monkeypatch.setattr("hansa.horizontal.gbdt.server.compact", SimpleNamespace(MASK_KEY="unused", make_mask=make_mask))

@@ -190,7 +190,7 @@ def test_secure_aggregation_hides_updates_within_a_region() -> None:
     run = hs.simulate(secure, DATA, record=("edge-1", "server")).raise_if_failed()
     received = {role: {kind for kind in kinds if kind.__name__ in run.traffic} for role, kinds in received.items()}
     laws.discloses_only(secure, DATA, received)
-    plaintext_run = hs.simulate(plan(hs.mean("uniform"), edges=2, cohort=3, edge_rounds=2), DATA).raise_if_failed()
+    plaintext_run = hs.simulate(plan(hs.mean(), edges=2, cohort=3, edge_rounds=2), DATA).raise_if_failed()
     np.testing.assert_allclose(run.results["server"].flat, plaintext_run.results["server"].flat, atol=1e-3)
     with pytest.raises(AssertionError, match="holds the update of client-"):
         laws.discloses_only(plan(edges=2, cohort=3), DATA, {

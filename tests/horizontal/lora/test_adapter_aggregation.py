@@ -88,7 +88,7 @@ def test_low_rank_compression_is_lossless() -> None:
 @pytest.mark.parametrize("kind", [hs.FedExLoRA, hs.FLoRA])
 def test_secure_aggregation_gives_the_same_model(kind: Any) -> None:
     masked = simulate(hs.clip(100.0) | hs.secure_sum(), kind=kind)
-    plaintext = simulate(hs.clip(100.0) | hs.mean("uniform"), kind=kind)
+    plaintext = simulate(hs.clip(100.0) | hs.mean(), kind=kind)
     np.testing.assert_allclose(masked.params.flat, plaintext.params.flat, atol=1e-4)
 
 

@@ -155,9 +155,8 @@ def test_invalid_compressed_updates_are_rejected_in_bulk_as_singly(defect):
 
 @pytest.mark.slow
 def test_a_privacy_budget_equals_coroutines():
-    assert compare(
-        hs.Plan(FEDAVG, Batched(), hs.clip(1.0) | hs.mean("uniform"), privacy=PrivacyBudget(8.0)), digest=True
-    )
+    budget = PrivacyBudget(8.0, unit="client")
+    assert compare(hs.Plan(FEDAVG, Batched(), hs.clip(1.0) | hs.mean("uniform"), privacy=budget), digest=True)
 
 
 def test_packed_data_and_traffic_beyond_the_entry_limit_equal_coroutines(monkeypatch):

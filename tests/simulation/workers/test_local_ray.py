@@ -35,7 +35,7 @@ from tests.simulation.cases import federation
 
 def simulate(on):
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=4), Softmax())
-    hs.simulate(plan, federation(), on=on).raise_if_failed()
+    hs.simulate(plan, federation(), backend=on).raise_if_failed()
 """
 PROGRAMS = {
     "local": SIMULATE + "simulate('ray')",

@@ -76,7 +76,7 @@ class SiteTotals:
             min_parties=checker.min_parties,
             is_small=self.exact.people < min_rows,
             replaced=self.replaced,
-            means=list(self.means),
+            means=sorted(self.means),  # their order depends on whether a worker process computed them
             withholds_others=self.withholds_others,
         )
         return offer, totals
