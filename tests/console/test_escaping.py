@@ -81,11 +81,9 @@ def open_console(home, patch, name):
         budget=BudgetFacts(1.0, 1.0, 2.0, 4.0, name, 0),
         definitions=DefinitionFacts(definitions, None, False),
     )
-    request = PendingRun(name, name, name, name, f"# {name}", before="seed = 1", facts=facts)
     declared = statement(hs.Plan(hs.FedAvg(rounds=1, cohort=4), hs.learners.Softmax(), purpose=name))
-    pending = PendingList(
-        (replace(request, statement=declared), replace(request, text=name)), (Spent(name, 1.0, 4.0, name),)
-    )
+    request = PendingRun(name, name, name, name, f"# {name}", declared, facts, before="seed = 1")
+    pending = PendingList((request, replace(request, text=name)), (Spent(name, 1.0, 4.0, name),))
     patch.setattr(Member, "may_decide", True)
     patch.setattr(Member, "list_requests", lambda _: pending)
     standing = StandingApproval(name, "sha256:", name, name, name, 0.0, 3, 1.0, ("lr",), (name,), {}, None)

@@ -16,10 +16,10 @@ from hansa.console.approval.page import render_requests
 from hansa.console.member import Member
 from hansa.deployment.guard.run_facts import DataFacts
 from hansa.deployment.node import owner_messages
-from hansa.deployment.node.owner_messages import PendingList, PendingRun
+from hansa.deployment.node.owner_messages import PendingList
 from tests.console.asgi_client import RUN, log_in
 from tests.deployment.node.fake_node import running
-from tests.deployment.node.reviews import make_facts
+from tests.deployment.node.reviews import make_facts, make_request
 
 
 def test_owner_approves_and_refuses(tmp_path: Path) -> None:
@@ -68,7 +68,7 @@ def test_outdated_page_cannot_approve_changed_data(
     def offer(version: str) -> bytes:
         """Make the run pending on a version of the data, and return the form that its page would send."""
         facts = make_facts(DataFacts("csv:table.csv", "", 200, (), 0, {}, version=version))
-        pending = PendingList((PendingRun(RUN, "trial", "ada", "hearts", "", facts=facts),))
+        pending = PendingList((make_request(RUN, "trial", "ada", "hearts", "", facts=facts),))
         monkeypatch.setattr(Member, "list_requests", lambda _: pending)
 
         (review,) = re.findall(r'name="review" value="(\w+)"', render_requests("", pending))
@@ -87,14 +87,14 @@ def test_outdated_page_cannot_approve_changed_data(
 
 def test_homoglyphs_are_escaped() -> None:
     page = render_requests(
-        "", PendingList((PendingRun(RUN, "tri\u0430l", "\u0430da", "he\u0430rts", 'name = "fed\u0430vg"\n'),))
+        "", PendingList((make_request(RUN, "tri\u0430l", "\u0430da", "he\u0430rts", 'name = "fed\u0430vg"\n'),))
     )
     assert page.count("\u0430") == page.count("CYRILLIC") >= 4
 
 
 def test_request_shows_plan_diff_and_privacy_spend() -> None:
     plans = ("rounds = 3\nseed = 1\n", "rounds = 9\nseed = 1\n")
-    waiting = [PendingRun(RUN, "trial", "ada", "hearts", plans[1], before=before) for before in ("", *plans)]
+    waiting = [make_request(RUN, "trial", "ada", "hearts", plans[1], before=before) for before in ("", *plans)]
     spent = (owner_messages.Spent("hearts", 1.5, 6.0),)
     first, changed, same = (render_requests("", PendingList((request,), spent)) for request in waiting)
     assert "no related plan" in first and "25%" in first

@@ -20,12 +20,12 @@ from hansa.cli.output import show
 from hansa.core.escaping import printable, printable_lines, unmistakable
 from hansa.core.message import encode
 from hansa.core.protocol import Progress
-from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.operations.doctor import Diagnostic, post_mortem
 from hansa.deployment.wire.api import Event, Participant, RunView
 from hansa.monitoring import run_folder
 from hansa.monitoring.progress import Lines, Live
 from hansa.presentation import svg_charts
+from tests.deployment.node.reviews import make_request
 
 HOSTILE = (
     "\x1b[2J\x1b]0;title\x07", "ok\ncompleted in 8.6 s", "ok\r\nada approved", "\u202egnp.exe", "a\u2066b\u2069", "\x9b31m",
@@ -95,7 +95,7 @@ def test_errors_hints_and_progress_bar_escape_control_sequences(text: str, capfd
 
 
 def test_approval_flags_homoglyphs(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
-    forged = PendingRun(
+    forged = make_request(
         "0" * 16, "he\u0430rts\x1b[8m", "\u0430da", "scans", 'name = "x"\nlearner = "s\u043eftmax"\x1b[1A\n'
     )
     monkeypatch.setattr(approvals, "_list_pending", lambda _: [forged])

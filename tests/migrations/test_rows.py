@@ -10,9 +10,10 @@ import hansa as hs
 from hansa.core.message import encode
 from hansa.core.privacy.allowance import Allowance
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Database, Mailbox
+from hansa.deployment.store import Database, Mailbox, NodeRunTable
 from hansa.deployment.store.tables.privacy_spend import ExpenseTable
 from hansa.deployment.wire.packets import End
+from hansa.deployment.wire.plan_summary import Safeguards
 from hansa.deployment.worker.description import describe
 from hansa.migrations.home.rows import convert_rows
 from hansa.privacy import GaussianEvent
@@ -47,6 +48,15 @@ def test_expense_of_0_2_gets_the_adjacency_of_its_statement(database, convert, c
     convert()
 
     assert [cost.adjacency for cost, _ in ledger.of("patients")] == [adjacency]
+
+
+def test_summary_of_0_2_gets_safeguards_with_its_quorum(database, convert):
+    described = describe(hs.Plan(hs.FedAvg(rounds=2, cohort=4, quorum=0.75), hs.learners.Softmax()).to_toml())
+    stored = replace(described, summary=replace(described.summary, safeguards=None))
+    database.write("UPDATE node_runs SET described = ?", encode(stored))
+    convert()
+
+    assert NodeRunTable(database).described("a").summary.safeguards == Safeguards(quorum=0.75)
 
 
 def test_standing_approval_follows_a_reworded_claim(database, convert):

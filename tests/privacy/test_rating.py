@@ -14,6 +14,7 @@ from hansa.privacy.rating import rate_guarantee
 from hansa.privacy.renyi_filter import Expense
 from hansa.privacy.statement import statement
 from hansa.reporting.disclosures import _render_guarantee
+from tests.deployment.node.reviews import make_facts
 
 STRONG = DPClaim("example", "add/remove", "Gaussian", 6.0, 1e-6)
 
@@ -27,7 +28,7 @@ def state_query(epsilon, delta):
 )
 def test_screens_agree(epsilon, delta, is_strong):
     stated = state_query(epsilon, delta)
-    review = describe_guarantee(stated, None)
+    review = describe_guarantee(stated, make_facts())
     report = _render_guarantee(stated, "Guarantee")
 
     assert (review.tone == "good") == ("guarantee good" in report) == is_strong

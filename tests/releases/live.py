@@ -22,8 +22,7 @@ from tests.releases.versions import COMMITS
 
 EXTRACTED = ROOT / ".venv" / "releases"
 NODES = ("east", "north", "south", "west")
-NODE_TOML = """listen = "{listen}"
-[data.patients]
+NODE_TOML = """[data.patients]
 source = "csv:../rows.csv?target=ill"
 partition = {{ name = "dirichlet", alpha = 5.0 }}
 parties = 4
@@ -95,7 +94,7 @@ class Federation(contextlib.AbstractContextManager):
     def __init__(self, folder):
         self.folder = folder
         self.processes = {}
-        self.write_rows("rows.csv")
+        self._write_rows()
         self._set_hub_address("127.0.0.1:0")
 
     def __exit__(self, *_):
@@ -103,23 +102,15 @@ class Federation(contextlib.AbstractContextManager):
 
     # Files
 
-    def write_rows(self, name, scale=1):
-        """Write a synthetic table, with its features multiplied by ``scale``."""
-        features = scale * np.random.default_rng(0).normal(size=(240, 3)).round(2)
+    def _write_rows(self):
+        """Write the synthetic table of all nodes."""
+        features = np.random.default_rng(0).normal(size=(240, 3)).round(2)
         rows = "".join(f"{a},{b},{c},{'yes' if a + b > 0 else 'no'}\n" for a, b, c in features)
-        write_text(self.folder / name, f"a,b,c,ill\n{rows}")
-
-    def extend_settings(self, name, text):
-        """Append to a node's ``node.toml``, which ends within its ``[policy]`` at first."""
-        with (self.folder / name / "node.toml").open("a", encoding="utf-8") as file:
-            file.write(text)
+        write_text(self.folder / "rows.csv", f"a,b,c,ill\n{rows}")
 
     def read_log(self, name):
         """Return what a machine has printed since its last start."""
         return (self.folder / f"{name}.log").read_text(encoding="utf-8")
-
-    def read_audit_log(self, name):
-        return (self.folder / name / "audit.log").read_text(encoding="utf-8")
 
     # Commands
 
@@ -154,11 +145,6 @@ class Federation(contextlib.AbstractContextManager):
         for name, release in nodes.items():
             self.join(release, name)
 
-    def start(self, hub, commands, nodes):
-        """Enrol the members, and start the nodes."""
-        self.enrol(hub, commands, nodes)
-        self.start_nodes(nodes)
-
     def start_hub(self, release):
         """Start the hub; after a restart it has the same port."""
         ready_file = self.folder / "hub.ready"
@@ -182,9 +168,7 @@ class Federation(contextlib.AbstractContextManager):
             self.output(release, name, "join", re.search(r"hansa1-\S+", invitation)[0])
 
         if kind == "node":
-            # Messages between north and a neighbour take a direct stream; the hub relays all others.
-            listen = "127.0.0.1:0" if name == "north" else ""
-            write_text(self.folder / name / "node.toml", NODE_TOML.format(party=NODES.index(name), listen=listen))
+            write_text(self.folder / name / "node.toml", NODE_TOML.format(party=NODES.index(name)))
 
     def start_nodes(self, releases):
         """Start nodes, each with its release, and wait until each has connected or exited."""
@@ -210,20 +194,3 @@ class Federation(contextlib.AbstractContextManager):
                 command, cwd=self.folder, env=release.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
         return self.processes[name]
-
-    # Runs
-
-    def submit(self, release, plan, *flags, data="patients"):
-        """Submit the text of a plan as ada, and return the run's name."""
-        write_text(self.folder / "plan.toml", plan)
-        return self.ask(release, "ada", "submit", "plan.toml", "--data", data, *flags)["run"]
-
-    def wait_for_run(self, run, round=sys.maxsize):
-        """Return a run once it has ended or has reached a round."""
-
-        def get_if_reached():
-            view = client.find_run(client.credentials_at(self.folder / "ada"), run)
-            has_ended = view.status in ("completed", "failed", "stopped")
-            return view if has_ended or (view.round or 0) >= round else None
-
-        return wait_for(get_if_reached)

@@ -78,10 +78,8 @@ class OfflineNode:
 
     def refuses_site_output(self, plan: Plan) -> bool:
         """Return whether the node refuses the whole plan for showing single sites' shares, and not only some analyses."""
-        safeguards = summary_of(plan).safeguards
-        return (
-            bool(safeguards and safeguards.outline and safeguards.outline.per_site) and not self._policy.per_site_output
-        )
+        outline = summary_of(plan).safeguards.outline
+        return bool(outline and outline.per_site) and not self._policy.per_site_output
 
     def review(
         self, plan: Plan, role_data: Mapping[str, FederatedData], *, reads_rows: bool

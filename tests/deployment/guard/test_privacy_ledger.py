@@ -28,7 +28,7 @@ from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import ExpenseTable, NodeRunTable
 from hansa.deployment.store.snapshot import reset_after_restore
 from hansa.deployment.wire import api
-from hansa.deployment.wire.plan_summary import PlanSummary
+from hansa.deployment.wire.plan_summary import PlanSummary, Safeguards
 from hansa.errors import PolicyRefused, StoreError
 from hansa.privacy import GaussianEvent, SelfComposed, account
 from hansa.privacy.renyi_filter import Expense, expense, lifetime
@@ -165,7 +165,9 @@ LOCAL = expense(Allowance(1.0, 1e-5, LocalDPEvent(PureDPEvent(0.1)), rounds=3, p
 
 
 def admit(cost, spent=(), limit=20.0, **settings):
-    summary = PlanSummary("", "fedavg", "softmax", (), True, FedAvg(rounds=3, cohort=2).terms(), expense=cost)
+    summary = PlanSummary(
+        "", "fedavg", "softmax", (), True, FedAvg(rounds=3, cohort=2).terms(), Safeguards(1.0), expense=cost
+    )
     check_privacy(Policy(max_epsilon={DATA: limit}, **settings), summary, DATA, [(run, 3) for run in spent])
 
 
@@ -178,7 +180,7 @@ def test_conversion_to_replace_one_bounds_doubled_sensitivity(multiplier) -> Non
 
 
 def test_exact_evaluation_is_refused_under_a_budget() -> None:
-    summary = PlanSummary("", "evaluate", "softmax", (), True, FedAvg(rounds=1, cohort=2).terms())
+    summary = PlanSummary("", "evaluate", "softmax", (), True, FedAvg(rounds=1, cohort=2).terms(), Safeguards(1.0))
     with pytest.raises(PolicyRefused, match="hansa evaluate reports exact figures"):
         check_privacy(Policy(max_epsilon={DATA: 10.0}), summary, DATA)
 

@@ -10,12 +10,12 @@ import pytest
 from hansa.core.terms import Terms
 from hansa.deployment.hub.placement import place, require_enough, resolve_dataset
 from hansa.deployment.wire.api import RolePlacement, Submit
-from hansa.deployment.wire.plan_summary import PlanSummary
+from hansa.deployment.wire.plan_summary import PlanSummary, Safeguards
 from hansa.deployment.wire.worker_messages import Described, RoleSummary
 from hansa.errors import ConfigError
 
 NODES = ("bank", "shop", "telecom")
-SUMMARY = PlanSummary("0" * 64, "p", "", (), False, Terms(1, 1.0))
+SUMMARY = PlanSummary("0" * 64, "p", "", (), False, Terms(1, 1.0), Safeguards(1.0))
 
 
 def make_plan(**roles: RoleSummary) -> Described:

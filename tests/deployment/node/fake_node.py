@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
@@ -15,11 +14,9 @@ from hansa.deployment.node import owner_socket
 from hansa.deployment.node.node import Node
 from hansa.deployment.process.logs import Log
 from hansa.errors import ConfigError
-from hansa.privacy.statement import Disclosure, Statement
+from tests.deployment.node.reviews import STATEMENT, make_facts
 
 TEXT = b"approval of a run\nplan: 00\n"
-DISCLOSURE = Disclosure("server", "client", "Contribution", "one party's model update", 1)
-STATEMENT = Statement("FedAvg", "", (DISCLOSURE,), (), "no noise hides a party", (), {})
 
 
 class FakeNode:
@@ -48,8 +45,12 @@ class FakeNode:
 
     def pending(self) -> list[PendingOffer]:
         text = TEXT.decode() if self.signed else ""
-        offer = PendingOffer("00ff00ff00ff00ff", "trial", "ada", "hearts", "pending", "", "name = 'trial'", text)
-        return [replace(offer, statement=STATEMENT)]
+        plan = "name = 'trial'"
+        return [
+            PendingOffer(
+                "00ff00ff00ff00ff", "trial", "ada", "hearts", "pending", "", plan, STATEMENT, make_facts(), text
+            )
+        ]
 
     def spent(self) -> list[DatasetSpend]:
         return [DatasetSpend("hearts", 1.5, 6.0, "")]

@@ -5,11 +5,17 @@ from __future__ import annotations
 from pathlib import Path
 
 from hansa import plan as plans
-from hansa.deployment.guard.run_facts import DataFacts, RoleFacts, RunFacts
+from hansa.deployment.guard.run_facts import DataFacts, RiskFacts, RoleFacts, RunFacts
+from hansa.deployment.node.owner_messages import PendingRun
+from hansa.privacy.statement import Disclosure, Statement
 
 FEDAVG = '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 3\nquorum = 1.0\n[learner]\nname = "softmax"\n'
 SECURE = '[[aggregation]]\nname = "clip"\nclip_norm = 10.0\n[[aggregation]]\nname = "secure_sum"\n'
 ANALYSIS = '[protocol]\nname = "analysis"\nquery = { name = "statistics", columns = ["age"] }\n'
+DISCLOSURE = Disclosure("server", "client", "Contribution", "one party's model update", 1)
+STATEMENT = Statement("FedAvg", "", (DISCLOSURE,), (), "no noise hides a party", (), {})
+NO_RISKS = RiskFacts("", has_open_sums=False, shows_small_counts=False, related_version="")
+SOME_DATA = DataFacts("csv:table.csv", "", 200, ("age",), 0, {})
 
 
 def parse(folder: Path, text: str) -> plans.Plan:
@@ -22,7 +28,7 @@ def flatten(section, details: bool = False) -> str:
     return " ".join([section.lead, *(" ".join([item.label, item.text, *item.points, *item.names]) for item in items)])
 
 
-def make_facts(data: DataFacts, min_rows: int = 5) -> RunFacts:
+def make_facts(data: DataFacts = SOME_DATA, min_rows: int = 5) -> RunFacts:
     """Return the facts of a client whose server is the hub."""
     return RunFacts(
         node="node-0",
@@ -39,5 +45,11 @@ def make_facts(data: DataFacts, min_rows: int = 5) -> RunFacts:
         is_query=False,
         is_vertical=False,
         reports_metrics=True,
+        risks=NO_RISKS,
         min_rows=min_rows,
     )
+
+
+def make_request(run, name, submitter, data, plan, *, statement=STATEMENT, facts=None, **fields) -> PendingRun:
+    """Return a pending run, by default one of FedAvg on a table."""
+    return PendingRun(run, name, submitter, data, plan, statement, facts or make_facts(), **fields)

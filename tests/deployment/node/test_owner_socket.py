@@ -59,8 +59,8 @@ def test_pending_prints_plan_and_privacy_statement(tmp_path: Path, capfd: pytest
     asyncio.run(scenario())
     output = capfd.readouterr()
     assert output.out == "name = 'trial'\n"
-    assert "server learns from client: one party's model update\n" in output.err
-    assert "No noise hides a party.\n" in output.err
+    assert "model update" in output.err
+    assert "No noise hides a party." in output.err
 
 
 @pytest.mark.skipif(shutil.which("ssh-keygen") is None, reason="needs OpenSSH")

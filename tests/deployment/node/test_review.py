@@ -29,7 +29,7 @@ from hansa.deployment.wire.api import RolePlacement
 from hansa.deployment.worker.data.binding import Binding
 from hansa.privacy.statement import statement
 from tests.deployment.federation import ANYTHING, Federation, drive, federation, iris
-from tests.deployment.node.reviews import ANALYSIS, FEDAVG, SECURE, flatten, make_facts, parse
+from tests.deployment.node.reviews import ANALYSIS, FEDAVG, NO_RISKS, SECURE, flatten, make_facts, parse
 from tests.horizontal.engine.extra_tensors import EXTRAS, make_plan
 
 PRIVACY = '[privacy]\nunit = "example"\nepsilon = {}\ndelta = 1e-5\n'
@@ -55,14 +55,14 @@ VERTICAL = {"guest": RolePlacement(("node-1",), "labels"), "host": RolePlacement
 )
 def test_only_moderate_dp_is_good_and_the_threat_model_is_stated(tmp_path: Path, text: str, tone: str) -> None:
     declared = statement(parse(tmp_path, text))
-    section = describe_guarantee(declared, None)
+    section = describe_guarantee(declared, make_facts())
     assert section.tone == tone and ("no differential privacy" in section.lead) == (not declared.dp)
     assert declared.threats[0] in flatten(section) and "that of the threat model" not in flatten(section, True)
 
 
 @pytest.mark.parametrize(("text", "is_exact"), [(ANALYSIS, True), (NOISY_ANALYSIS, False)])
 def test_only_an_exact_query_has_the_caveats_of_exact_answers(tmp_path: Path, text: str, is_exact: bool) -> None:
-    shown = flatten(describe_guarantee(statement(parse(tmp_path, text + SECURE)), None))
+    shown = flatten(describe_guarantee(statement(parse(tmp_path, text + SECURE)), make_facts()))
 
     assert "Semi-honest parties" in shown
     assert ("differencing attacks" in shown) == is_exact
@@ -111,7 +111,7 @@ def test_owner_reads_that_noise_replaces_min_rows(tmp_path: Path, text: str, min
 @pytest.mark.parametrize("epsilon", [0.001, 0.3, 1.0, 2.0, 3.0, 5.0, 10.0])
 def test_stated_factor_is_a_tight_upper_bound(tmp_path: Path, epsilon: float) -> None:
     text = NOISY_ANALYSIS.replace("epsilon = 1.0", f"epsilon = {epsilon}")
-    section = describe_guarantee(statement(parse(tmp_path, text)), None)
+    section = describe_guarantee(statement(parse(tmp_path, text)), make_facts())
 
     (stated,) = re.findall(r"more than ([\d,.]+) times", flatten(section))
     assert math.exp(epsilon) <= float(stated.replace(",", "")) <= 1.01 * math.exp(epsilon)
@@ -262,6 +262,7 @@ def test_review_of_a_fleet_names_the_devices_and_the_risk_of_collusion(tmp_path:
         is_query=False,
         is_vertical=False,
         reports_metrics=False,
+        risks=NO_RISKS,
         population="phones",
     )
     text = '[protocol]\nname = "fleet_statistics"\npopulation = "phones"\ncohort = 9\nmeans = { age = [0, 99] }\n'

@@ -1,5 +1,7 @@
 """Machines refuse any other version of the wire protocol than their own, and an upgrade ends the attempts under way."""
 
+from dataclasses import replace
+
 import pytest
 
 pytest.importorskip("grpc")
@@ -55,6 +57,27 @@ def test_operator_sees_the_version_of_a_refused_node(tmp_path):
 
     (refused,) = [member for member in drive(scenario()) if member.name == "node-0"]
     assert (refused.state, refused.software) == ("away", "0.8.0")
+
+
+def test_node_ends_a_waiting_offer_that_it_examined_before_an_upgrade(tmp_path):
+    async def scenario():
+        async with federation(tmp_path) as fed:
+            manual = fed.settings("node-0", replace(fed.policy, approval="manual"))
+            await fed.stop_node("node-0")
+            await fed.start_node("node-0", manual)
+            run = await fed.submit(FEDAVG)
+            await fed.until(fed.nodes["node-0"].offers.pending, "the run is pending")
+
+            database = fed.nodes["node-0"].database
+            database.write("UPDATE hub_protocol SET version = ?", PROTOCOL - 1)
+            database.commit()
+            await fed.stop_node("node-0")
+            await fed.start_node("node-0", manual)
+
+            node = fed.nodes["node-0"]
+            assert node.runs.state(run) == "ended" and not node.offers.pending()
+
+    drive(scenario())
 
 
 def test_run_continues_in_a_new_attempt_after_an_upgrade(tmp_path):

@@ -135,7 +135,7 @@ def _print_table(waiting: list[PendingRun]) -> None:
 
 def _summarize_findings(request: PendingRun) -> str:
     """Return a few words on what the node found in a run's data; empty if it found nothing."""
-    data = request.facts.data if request.facts else None
+    data = request.facts.data
     if data is None:
         return ""
     if data.is_loading:
@@ -143,9 +143,9 @@ def _summarize_findings(request: PendingRun) -> str:
     if data.problem:
         return "cannot use the data"
 
-    definitions = request.facts.definitions if request.facts else None
+    definitions = request.facts.definitions
     findings = None if definitions is None else definitions.findings
-    if request.facts and request.facts.budget and request.facts.budget.differencing:
+    if request.facts.budget and request.facts.budget.differencing:
         return "close to an earlier run" if request.facts.differs_from_model else "close to an earlier query"
     return "warnings" if data.warnings or (findings is not None and findings.problems) else ""
 
@@ -289,7 +289,7 @@ def _approve_with_definitions(home_dir: Path, request: PendingRun, json: bool) -
 
     owner_socket.ask(home_dir, ApproveDefinitions(request.run), owner_messages.Approved)
 
-    assert request.facts is not None and request.facts.definitions is not None  # or the node would have refused
+    assert request.facts.definitions is not None  # or the node would have refused
     digest = request.facts.definitions.definitions.digest
     if json:
         emit({"approved": request.run, "missing": [], "definitions": digest})

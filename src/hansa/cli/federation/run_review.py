@@ -22,7 +22,7 @@ _REVIEW_WIDTH: Final = 120
 def print_run_review(home_dir: Path, request: PendingRun, details: bool, save_code: Path | None) -> None:
     """Print a run's review, and its code bundle if it has one. With ``details``, also print its plan."""
     _print_sections(request, details)
-    if save_code or (request.facts and request.facts.bundle):
+    if save_code or request.facts.bundle:
         review_code(home_dir, request.run, save_code)
     if details or _is_plan_redirected():
         _print_plan(request)
@@ -84,7 +84,7 @@ def _print_plan(request: PendingRun) -> None:
     """Print the plan's text alone on standard output, so that it can be redirected to a file."""
     from hansa.deployment.node.review.sections import list_plan_lines
 
-    hint(f"PLAN with digest {request.facts.digest}, with implied settings and stages" if request.facts else "PLAN")
+    hint(f"PLAN with digest {request.facts.digest}, with implied settings and stages")
     show("\n".join(list_plan_lines(request)))
 
 

@@ -39,7 +39,7 @@ def _show_requests(context: Context) -> str:
 
     code = {}
     for request in pending.runs:
-        if request.facts and request.facts.bundle:
+        if request.facts.bundle:
             code[request.run] = render_code(
                 member.read_bundle(request.run),
                 member.check_requirements(request.run),
@@ -104,7 +104,7 @@ def _has_changed_since_shown(context: Context) -> bool:
 def _digest_review(request: PendingRun) -> str:
     """Return a digest of what an approval covers. It omits the budget, which other runs change and the node enforces."""
     facts = request.facts
-    covered = None if facts is None else (facts.digest, facts.attempt, facts.data, facts.definitions)
+    covered = (facts.digest, facts.attempt, facts.data, facts.definitions)
     return hashlib.sha256(msgspec.json.encode(covered, order="sorted")).hexdigest()
 
 
@@ -162,7 +162,7 @@ def _render_request(request: PendingRun, csrf_token: str, code: str, read_only: 
         overview=overview,
         folded=folded,
         code=code,
-        variable=list_variable(request.statement) if code and request.statement else [],
+        variable=list_variable(request.statement) if code else [],
         comparison=comparison,
         diff=diff,
         plan_lines=list_plan_lines(request),

@@ -139,5 +139,5 @@ def make_entries(settings: BundleSettings, offer: Offer, programs: Mapping[str, 
 
 def _list_unlisted(plan: Described, code: Collection[str]) -> list[str]:
     """Return the plan's references that the allowlist ``code`` does not cover."""
-    references = () if plan.summary.safeguards is None else plan.summary.safeguards.references
+    references = plan.summary.safeguards.references
     return [reference for reference in references if not registry.is_listed(reference, code)]

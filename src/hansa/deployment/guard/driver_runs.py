@@ -33,11 +33,11 @@ def coordinates(offer: Offer, plan: Described, me: str) -> bool:
 
 def select_local_code(offer: Offer, plan: Described, me: str) -> Described:
     """Return a plan's description with exactly the code that the node ``me`` would run, which its policy then judges."""
-    summary = plan.summary
-    safeguards = summary.safeguards
-    if safeguards is None or not plan.driver:
+    if not plan.driver:
         return plan
 
+    summary = plan.summary
+    safeguards = summary.safeguards
     if not coordinates(offer, plan, me):
         if safeguards.bundles_driver_only:
             summary = replace(summary, safeguards=replace(safeguards, bundle=""))

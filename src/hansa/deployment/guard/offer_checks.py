@@ -227,9 +227,7 @@ def _find_missing_bindings(settings: NodeSettings, offer: Offer, described: Desc
     if offer.data not in settings.data:
         yield DatasetNotBound(offer.data)
 
-    safeguards = described.summary.safeguards
-    programs = safeguards.programs if safeguards else ()
-    for program in programs:
+    for program in described.summary.safeguards.programs:
         if program not in settings.programs:
             yield (
                 f"no program named {program!r} is defined in node.toml; its owner must add [programs.{program}]"

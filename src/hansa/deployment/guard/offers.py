@@ -86,7 +86,7 @@ from hansa.deployment.wire.reasons import (
 )
 from hansa.deployment.wire.releases import Hold
 from hansa.errors import ConfigError, HansaError, PolicyRefused
-from hansa.plan.resolved import remove_marks, shorten
+from hansa.plan.resolved import shorten
 from hansa.privacy.statement import Statement
 
 READING_NOTICE: Final = 20.0
@@ -104,13 +104,13 @@ class PendingOffer:
 
     Args:
         run, name, submitter, data, state, reason, plan: the offer's fields, and its state on this node.
+        statement: the plan's privacy statement, derived locally from the plan.
+        facts: what else the owner needs to decide.
         text: the text that each approver signs; empty if the node's user decides alone.
         privacy: the run's privacy cost for the dataset; empty if the plan has no privacy budget.
         approvals: the valid approvals so far.
         missing: the approvers who have not signed yet.
         before: the last related plan that this node approved; see :func:`~hansa.deployment.guard.run_facts.find_related`.
-        statement: the plan's privacy statement, derived locally from the plan.
-        facts: what else the owner needs to decide.
     """
 
     run: str
@@ -120,13 +120,13 @@ class PendingOffer:
     state: str
     reason: str
     plan: str
+    statement: Statement
+    facts: RunFacts
     text: str = ""
     privacy: str = ""
     approvals: tuple[Approval, ...] = ()
     missing: tuple[str, ...] = ()
     before: str = ""
-    statement: Statement | None = None
-    facts: RunFacts | None = None
 
 
 class DatasetSpend(NamedTuple):
@@ -252,6 +252,14 @@ class Offers:
     def _describe_pending(self, run: NodeRun) -> PendingOffer:
         """Gather what the owner needs to decide on a run: the offer, its privacy cost, and the approvals so far."""
         offer = self._runs.offer(run.run)
+        described = self._runs.described(run.run)
+        assert described is not None and described.statement is not None  # a pending run has been examined
+
+        facts = collect_facts(self._name, run, self._runs, self._settings(), self._budgets)
+        if described.driver:
+            facts = structs.replace(facts, coordinator_key=self._examiner.read_coordinator_key(offer))
+
+        related = self._runs.described(facts.related.run) if facts.related else None
         pending = PendingOffer(
             run=run.run,
             name=offer.name,
@@ -259,25 +267,12 @@ class Offers:
             data=offer.data,
             state=run.state,
             reason=run.reason,
-            plan=remove_marks(offer.plan),
+            plan=shorten(described.plan),
+            statement=described.statement,
+            facts=facts,
+            privacy=self._budgets.cost(offer, described.summary, described.statement),
+            before=shorten(related.plan) if related else "",
         )
-
-        described = self._runs.described(run.run)
-        if described is not None:
-            cost = self._budgets.cost(offer, described.summary, described.statement)
-            facts = collect_facts(self._name, run, self._runs, self._settings(), self._budgets)
-            if described.driver:
-                facts = structs.replace(facts, coordinator_key=self._examiner.read_coordinator_key(offer))
-            related = self._runs.described(facts.related.run) if facts.related else None
-            related_plan = shorten(related.plan) if related else ""
-            pending = dataclasses.replace(
-                pending,
-                plan=shorten(described.plan),
-                privacy=cost,
-                before=related_plan,
-                statement=described.statement,
-                facts=facts,
-            )
 
         if self._policy_for(offer).approvers:
             approvals = tuple(self._approvals.valid(offer))

@@ -89,14 +89,14 @@ def add_option_definitions(described: Described, party: str, binding: Binding | 
     if dropped and described.cast[party] != "guest":
         options["drop"] = dropped
 
-    safeguards = described.summary.safeguards
-    if not options or safeguards is None:
+    if not options:
         return described
 
     items = [
         Definition("option", option, format_option(option, value), tuple(list_option_columns(option, value)))
         for option, value in sorted(options.items())
     ]
+    safeguards = described.summary.safeguards
     earlier = safeguards.definitions or Definitions(digest="", items=(), encoded="{}")
     canonical = json.dumps(["hansa.role-options/1", earlier.digest, *(item.text for item in items)])
     columns = [*earlier.columns, *(column for item in items for column in item.columns)]

@@ -173,6 +173,7 @@ class RunFacts(msgspec.Struct, frozen=True):
         programs: the programs of ``node.toml`` that it launches.
         is_query, is_vertical: whether the plan only runs queries, and whether it joins rows by their IDs.
         reports_metrics: whether this node evaluates models on its test rows, which it does not under DP unless asked.
+        risks: what the review needs to judge the remaining risk.
         scored_weights: the digest of the model that the plan only scores; otherwise empty.
         trained_run: the run in which this node helped to train that model; empty if it knows of none.
         other_weights, other_trained_run: the same two for a second model, with which the plan compares that one.
@@ -184,7 +185,6 @@ class RunFacts(msgspec.Struct, frozen=True):
         definitions: None if the plan has none, or no party on this node owns data.
         min_rows: the threshold of the policy for this run; 0 if unknown.
         requires_release: whether the result waits until this node's owner releases it.
-        risks: what the review needs to judge the remaining risk.
         differs_from_model: whether a model is on either side of one of the differences in ``budget``.
         is_model_compared: whether the node has compared the rows of the run's model with those of the related run.
     """
@@ -203,6 +203,7 @@ class RunFacts(msgspec.Struct, frozen=True):
     is_query: bool
     is_vertical: bool
     reports_metrics: bool
+    risks: RiskFacts
     bundle: str = ""
     weaker_settings: tuple[WeakerSetting, ...] = ()
     population: str = ""
@@ -211,7 +212,6 @@ class RunFacts(msgspec.Struct, frozen=True):
     definitions: DefinitionFacts | None = None
     min_rows: int = 0
     requires_release: bool = False
-    risks: RiskFacts | None = None
     scored_weights: str = ""
     trained_run: str = ""
     other_weights: str = ""
@@ -222,7 +222,7 @@ class RunFacts(msgspec.Struct, frozen=True):
     @property
     def has_new_data(self) -> bool:
         """Whether the data is known to differ from that of the related run."""
-        if not self.risks or self.data is None or not self.data.version:
+        if self.data is None or not self.data.version:
             return False
         return self.risks.related_version not in ("", self.data.version)
 
@@ -233,7 +233,7 @@ def collect_facts(
     """Return the facts of an offer that the node ``node`` has examined."""
     offer = runs.offer(run.run)
     plan = runs.described(run.run)
-    assert plan is not None
+    assert plan is not None and plan.statement is not None
 
     summary = plan.summary
     roles = {role: _locate_role(node, role, offer, plan) for role in plan.roles}
@@ -248,7 +248,7 @@ def collect_facts(
         budget = _describe_budget(budgets, offer, summary, settings.policy.limit_of(offer.data))
 
     policy = select_policy(settings, offer, plan)
-    reports_metrics = not plan.dp_unit or plan.statement is None or plan.statement.asks_for_exact_metrics
+    reports_metrics = not plan.dp_unit or plan.statement.asks_for_exact_metrics
 
     related = find_related(offer, plan, runs)
     history = budgets.query_history.rows
@@ -267,8 +267,8 @@ def collect_facts(
         bounds_persons=bounds_persons(summary, plan.statement),
     )
 
-    scored_weights = summary.safeguards.scored_weights if summary.safeguards else ""
-    other_weights = summary.safeguards.other_weights if summary.safeguards else ""
+    scored_weights = summary.safeguards.scored_weights
+    other_weights = summary.safeguards.other_weights
     return RunFacts(
         node=node,
         digest=summary.digest,
@@ -280,7 +280,7 @@ def collect_facts(
         budget=budget,
         related=related,
         code=summary.code,
-        programs=summary.safeguards.programs if summary.safeguards else (),
+        programs=summary.safeguards.programs,
         is_query=summary.only_queries,
         scored_weights=scored_weights,
         trained_run=runs.find_trained_run(scored_weights),

@@ -32,9 +32,9 @@ def explain_refused_code(plan: Described) -> str:
     if plan.bundle:
         return _explain("comes with a code bundle")
 
-    safeguards = plan.summary.safeguards
-    if safeguards and safeguards.programs:
-        return _explain(f"starts the program {abbreviate(safeguards.programs[0])}")
+    programs = plan.summary.safeguards.programs
+    if programs:
+        return _explain(f"starts the program {abbreviate(programs[0])}")
 
     references = list(plan.summary.code)
     if plan.stated_source:

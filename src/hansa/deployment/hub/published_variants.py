@@ -107,7 +107,7 @@ async def find_quorum_variant(
 
 
 def _list_constructions(plan: Described) -> tuple[Construction, ...]:
-    return plan.summary.safeguards.constructions if plan.summary.safeguards else ()
+    return plan.summary.safeguards.constructions
 
 
 def _as_table(component: str | Mapping[str, Any]) -> dict[str, Any]:

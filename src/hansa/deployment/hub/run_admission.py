@@ -718,8 +718,7 @@ def _extend_offer(offer: Offer, lineage: dict[str, str], bundle: bytes) -> Offer
 
 def _runs_bundle(plan: Described, hosts: Mapping[str, str], machine: str) -> bool:
     """Return whether a machine needs the plan's bundle. One that holds only the driver goes to the coordinator alone."""
-    safeguards = plan.summary.safeguards
-    if safeguards is not None and safeguards.bundles_driver_only:
+    if plan.summary.safeguards.bundles_driver_only:
         return hosts[DRIVER_ROLE] == machine
     return True
 

@@ -487,10 +487,13 @@ class Node:
         self._spawn(self.requirements.launcher.run())
 
     def _end_attempts_after_upgrade(self) -> None:
-        """End the attempts that began under another protocol version. The upgraded hub offers their runs again."""
+        """End the attempts that were offered under another protocol version. The upgraded hub offers their runs again.
+
+        That includes those that have not started, so that no run is shown, approved or begun on an outdated examination.
+        """
         cause = f"this node was upgraded to Hansa {packets.SOFTWARE} during this attempt"
-        for started in self.runs.all(("started",)):
-            self.active_runs.end(End(started.run, self.runs.attempt(started.run), "stopped", cause))
+        for node_run in self.runs.all(UNDER_WAY):
+            self.active_runs.end(End(node_run.run, self.runs.attempt(node_run.run), "stopped", cause))
 
         record_protocol(self.database)
 

@@ -56,23 +56,23 @@ class PendingRun(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     submitter: str
     data: str
     plan: str
+    statement: Statement
+    facts: RunFacts
     text: str = ""
     privacy: str = ""
     approvals: tuple[Approval, ...] = ()
     missing: tuple[str, ...] = ()
     before: str = ""
-    statement: Statement | None = None
-    facts: RunFacts | None = None
 
     @property
     def is_loading(self) -> bool:
         """Whether the node is still reading the run's data."""
-        return self.facts is not None and self.facts.data is not None and self.facts.data.is_loading
+        return self.facts.data is not None and self.facts.data.is_loading
 
     @property
     def problem(self) -> str:
         """Why the run's plan cannot use the node's data; empty if it can, or if that is not known yet."""
-        return "" if self.facts is None or self.facts.data is None else self.facts.data.problem
+        return "" if self.facts.data is None else self.facts.data.problem
 
 
 class Spent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

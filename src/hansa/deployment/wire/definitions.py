@@ -157,12 +157,10 @@ class Concern(msgspec.Struct, frozen=True):
     Args:
         key: the keys of these differences, separated by spaces.
         text: what subtracting the answers could reveal, and why.
-        is_indirect: whether the concern is about a part of an expression; only stored reviews have such.
     """
 
     key: str
     text: str
-    is_indirect: bool = False
 
 
 @final

@@ -80,7 +80,10 @@ def _read[M: Message](
 
 
 def _upgrade_summary(summary: dict[str, Any]) -> None:
-    """Remove the wire features and the former digests from a plan's summary and from those of its driver's queries."""
+    """Remove the wire features and the former digests from a plan's summary and from those of its driver's queries.
+
+    A summary of 0.2.0 gets empty safeguards. No policy judges those, because the upgrade ends every run that is under way.
+    """
     summary.pop("min_protocol", None)
     summary.pop("former_digests", None)
     features = summary.pop("wire_features", ())
@@ -88,6 +91,7 @@ def _upgrade_summary(summary: dict[str, Any]) -> None:
     has_private_setup = bool((summary.get("expense") or {}).get("setup_epsilon"))
     summary.setdefault("server_needs_schema", has_private_setup or not _FEATURES_WITH_SCHEMA.isdisjoint(features))
 
-    safeguards = summary.get("safeguards") or {}
-    for query in safeguards.get("driver_queries", ()):
+    if summary.get("safeguards") is None:
+        summary["safeguards"] = {"quorum": summary["terms"].get("quorum", 1.0)}
+    for query in summary["safeguards"].get("driver_queries", ()):
         _upgrade_summary(query)

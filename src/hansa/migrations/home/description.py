@@ -15,7 +15,7 @@ import msgspec
 
 from hansa.core.message import fields_of
 from hansa.core.terms import Terms
-from hansa.deployment.wire.plan_summary import PlanSummary, StageSummary
+from hansa.deployment.wire.plan_summary import PlanSummary, Safeguards, StageSummary
 from hansa.deployment.wire.worker_messages import Described, RoleSummary
 
 _NEW_TAGS: Final = {"hansa.train-task/1": "hansa.train-task/2", "hansa.evaluate-task/1": "hansa.evaluate-task/2"}
@@ -78,5 +78,6 @@ def _upgrade_summary(described: dict[str, Any]) -> PlanSummary:
         stages=msgspec.convert(old["stages"], tuple[StageSummary, ...]) if old["gathers"] else (),  # if it aggregates
         served=old["served"],
         terms=terms,
+        safeguards=Safeguards(terms.quorum),
         code=tuple(old["code"]),
     )

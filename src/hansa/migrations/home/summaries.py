@@ -43,9 +43,6 @@ def _rename_components(summary: PlanSummary) -> PlanSummary:
 def complete_summary(summary: PlanSummary) -> PlanSummary:
     """Return a stored summary as today's guard needs it. One that is complete stays the same."""
     safeguards = summary.safeguards
-    if safeguards is None:
-        return summary
-
     if summary.protocol in ("perfedavg", "pfedme"):
         safeguards = structs.replace(safeguards, draws_fresh_batches=True)
     if summary.protocol in ("analysis", "boosting"):

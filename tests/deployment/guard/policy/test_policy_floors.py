@@ -150,12 +150,6 @@ def test_published_only_counts_the_parties_that_a_server_could_put_in_a_roster()
     assert not judge(fedavg(aggregation=hs.secure_sum(complete_graph=True)), 101, published_constructions_only=True)
 
 
-def test_summary_stored_by_earlier_release_fails_only_raised_floors():
-    summary = msgspec.structs.replace(summary_of(fedavg()), safeguards=None)
-    assert not judge(summary)
-    assert "submit the run again" in judge(summary, published_constructions_only=True)
-
-
 @pytest.mark.parametrize(
     "line",
     [

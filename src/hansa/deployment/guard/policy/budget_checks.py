@@ -23,7 +23,7 @@ def bounds_persons(plan: PlanSummary, statement: Statement | None) -> bool:
     """Return whether a plan's DP claims hold for all rows of a person. One for a whole site always does."""
     learners = [registry.find_learner_entry(name) for name in (plan.learner, *plan.own_learners) if name]
     by_learner = all(learner is not None and learner.bounds_persons for learner in learners)
-    by_protocol = plan.safeguards is not None and plan.safeguards.noise_bounds_persons
+    by_protocol = plan.safeguards.noise_bounds_persons
 
     row_claims = [claim for claim in statement.dp if claim.unit != "client"] if statement else []
     return all(by_learner if find_noise_source(claim) in ("learner", "shares") else by_protocol for claim in row_claims)

@@ -164,7 +164,7 @@ def _check_terms(policy: Policy, plan: PlanSummary, request: RunRequest, claims:
         )
 
     datasets = [request.data]
-    if plan.safeguards and plan.safeguards.population and is_listed(plan.safeguards.population, policy.data):
+    if plan.safeguards.population and is_listed(plan.safeguards.population, policy.data):
         datasets.append(plan.safeguards.population)
     for dataset in datasets:
         with collect_into(obstacles):
@@ -219,7 +219,7 @@ def _check_allowlists(policy: Policy, plan: PlanSummary, request: RunRequest, pr
 
     # A fleet's population is checked as the dataset that it is, because the submitter can give the run any dataset name.
     yield from _check_listed(policy, "data", request.data)
-    if plan.safeguards and plan.safeguards.population:
+    if plan.safeguards.population:
         yield from _check_listed(policy, "data", plan.safeguards.population)
 
     if policy.plan_digests and plan.digest not in policy.plan_digests:
@@ -238,7 +238,7 @@ def _check_allowlists(policy: Policy, plan: PlanSummary, request: RunRequest, pr
 
 def _leaves_evaluation_to_owner(policy: Policy, plan: PlanSummary) -> bool:
     """Return whether a plan only scores a model, and the owner decides on it after reading which model and who else."""
-    only_scores = plan.safeguards is not None and bool(plan.safeguards.scored_weights)
+    only_scores = bool(plan.safeguards.scored_weights)
     return only_scores and policy.allow_evaluation and policy.approval == "manual"
 
 
@@ -290,7 +290,7 @@ def _check_trust_in_hub(policy: Policy, plan: PlanSummary, request: RunRequest, 
 def _check_stages(policy: Policy, plan: PlanSummary) -> Violations:
     """Check that the plan's aggregation has no forbidden stage, and each required one within its bounds."""
     names = [stage.name for stage in plan.stages]
-    nested_names = plan.safeguards.nested_stages if plan.safeguards else ()
+    nested_names = plan.safeguards.nested_stages
     forbidden = policy.forbid_stages
     protocol = plan.protocol
 
@@ -350,7 +350,7 @@ def _check_group_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -
     min_aggregate = plan.terms.min_contributions(parties)
 
     if plan.group_size is not None and plan.group_size < minimum:
-        if plan.group_size == 1 and plan.safeguards and plan.safeguards.driver:
+        if plan.group_size == 1 and plan.safeguards.driver:
             subject = (
                 'a driver that sees each reply; set visibility = "sums" (--secure-aggregation for a Flower app), or ask'
                 " the node's owner for min_parties = 1"
@@ -378,7 +378,7 @@ def _check_group_sizes(policy: Policy, plan: PlanSummary, request: RunRequest) -
 
 def _check_coalitions(policy: Policy, plan: PlanSummary, request: RunRequest) -> Violations:
     """Check the trainings on coalitions, by which a plan values its parties."""
-    coalitions = plan.safeguards.coalitions if plan.safeguards else None
+    coalitions = plan.safeguards.coalitions
     if coalitions is None:
         return
 
@@ -435,7 +435,7 @@ def _check_row_counts(policy: Policy, plan: PlanSummary, claims: Sequence[DPClai
 
 def _check_disclosure_rules(policy: Policy, plan: PlanSummary) -> Violations:
     """Apply the disclosure rules that need no rows. The output checker applies the others, and these again, to the data."""
-    outline = plan.safeguards.outline if plan.safeguards else None
+    outline = plan.safeguards.outline
     if outline is None:
         return
 
@@ -454,7 +454,7 @@ def _check_workload(policy: Policy, plan: PlanSummary, data: str) -> Violations:
         yield "max_rounds", f"= {policy.max_rounds} does not allow {_or_unlimited(terms.rounds)} rounds; plan fewer"
 
     # Any run may evaluate before training and after each round. A driver's further evaluations are rounds of work too.
-    evaluations = plan.safeguards.driver_evaluations if plan.safeguards else 0
+    evaluations = plan.safeguards.driver_evaluations
     if policy.max_rounds and evaluations > policy.max_rounds + 1:
         yield "max_rounds", f"= {policy.max_rounds} does not allow {evaluations} evaluations; plan fewer"
 
@@ -477,7 +477,7 @@ def _check_workload(policy: Policy, plan: PlanSummary, data: str) -> Violations:
 
 def _check_reason_codes(policy: Policy, plan: PlanSummary, party: str) -> Violations:
     """Check that the plan asks for this party's reason codes only if its owner has chosen to share them."""
-    hosts = plan.safeguards.share_reasons if plan.safeguards else ()
+    hosts = plan.safeguards.share_reasons
     is_asked = party in hosts if party else bool(hosts)
     if is_asked and not policy.share_reasons:
         remedy = "remove this node from the plan's share_reasons, or ask its owner"

@@ -71,11 +71,6 @@ def validate_floors(floors: Floors) -> Iterator[str]:
 def find_violations(floors: Floors, plan: PlanSummary, data: str, parties: int) -> Iterator[tuple[str, str]]:
     """Yield the setting and the reason for each floor that a run of ``parties`` data owners on ``data`` violates."""
     safeguards = plan.safeguards
-    if safeguards is None:
-        for setting in _list_raised_floors(floors):
-            yield setting, "cannot be checked for this stored offer; submit the run again"
-        return
-
     for reason in _find_key_violations(floors.min_key_level, safeguards):
         yield "min_key_level", reason
     for reason in _find_quorum_violations(floors.min_quorum, safeguards, plan.terms.sampling):
@@ -98,18 +93,6 @@ def find_violations(floors: Floors, plan: PlanSummary, data: str, parties: int) 
         unpublished = describe_unpublished(constructions, parties)
         if unpublished:
             yield "published_constructions_only", f"does not allow {unpublished}"
-
-
-def _list_raised_floors(floors: Floors) -> list[str]:
-    """Return the settings that are stricter than their defaults."""
-    is_raised = {
-        "min_key_level": floors.min_key_level == "128-bit",
-        "min_quorum": floors.min_quorum > 0,
-        "min_batch_size": floors.min_batch_size > 1,
-        "max_label_epsilon": bool(floors.max_label_epsilon),
-        "published_constructions_only": floors.published_constructions_only,
-    }
-    return [setting for setting in is_raised if is_raised[setting]]
 
 
 def _find_key_violations(min_level: KeyLevel, safeguards: Safeguards) -> Iterator[str]:
@@ -164,7 +147,7 @@ def find_data_violations(
 
     safeguards = plan.safeguards
     minimum = floors.min_batch_size
-    if safeguards is None or not train_rows or not plan.learner or minimum == 1:
+    if not train_rows or not plan.learner or minimum == 1:
         return
 
     # One step may divide the rows among several batches, and each of them must reach the minimum.
@@ -199,7 +182,7 @@ def find_lazy_violation(floors: Floors, plan: PlanSummary, smallest_batch: int |
         return f"= {minimum} cannot be enforced on a stream or a custom batch sampler; {remedy}"
 
     # On arrays such an algorithm draws only full batches, so its summary does not report a shorter last one.
-    if smallest_batch == 0 and plan.safeguards is not None and plan.safeguards.draws_fresh_batches:
+    if smallest_batch == 0 and plan.safeguards.draws_fresh_batches:
         return f"= {minimum} cannot be enforced on a lazy Dataset under {plan.protocol}; bind arrays or a DataLoader"
 
     if 0 < smallest_batch < minimum:
@@ -226,7 +209,7 @@ def find_trust_in_hub(floors: Floors, plan: PlanSummary, hub_serves: bool) -> st
         return f"amplification by sampling, because the hub sees each round's sites; {remedy}, or round-robin sampling"
     if not floors.peers:
         return f"the noise of nodes that the hub could invent; {remedy}, or ask the node's owner to list its peers"
-    if hub_serves and plan.safeguards is not None and PAILLIER_SUM in plan.safeguards.constructions:
+    if hub_serves and PAILLIER_SUM in plan.safeguards.constructions:
         return "noise inside a Paillier sum, which trusts the hub to follow the protocol; use secure_sum"
 
     return ""

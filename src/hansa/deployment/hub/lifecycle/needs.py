@@ -114,9 +114,8 @@ def _count_required_clients(plan: Described, clients: Sequence[str]) -> int:
     # the quorum is a share of all clients instead.
     uses_replies_singly = terms.sampling == "all" and terms.cohort == 1
     has_server = plan.summary.served
-    safeguards = plan.summary.safeguards
-    if uses_replies_singly and has_server and safeguards is not None:
-        return share_of(len(clients), safeguards.quorum)
+    if uses_replies_singly and has_server:
+        return share_of(len(clients), plan.summary.safeguards.quorum)
 
     # Held-out clients only evaluate, so they come on top of those that must train.
     n_held_out = terms.held_out or 0

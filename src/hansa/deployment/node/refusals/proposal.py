@@ -128,7 +128,6 @@ def _list_planned_values(offer: Offer, plan: Described) -> Mapping[str, Iterable
     summary = plan.summary
     terms = summary.terms
     safeguards = summary.safeguards
-    assert safeguards is not None  # a new description has them
 
     owners = [party for role, parties in offer.roles.items() if plan.roles[role].owns for party in parties]
     parties = frozenset((*owners, *make_placeholders(offer)))

@@ -62,7 +62,7 @@ def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
     """Describe what can leave this node, by receiver."""
     items: list[Item] = []
     imports_code = any(not reference.startswith(SCHEME) and not is_pinned(reference) for reference in facts.code)
-    if facts.risks and facts.risks.confinement:
+    if facts.risks.confinement:
         items.append(Item("Submitted code", f"{facts.risks.confinement} {_SUBMITTED_CODE}", tone="open"))
     elif facts.programs or facts.bundle or imports_code:
         items.append(Item("Other code", _OTHER_CODE, tone="open"))

@@ -36,10 +36,10 @@ _FLEET_COLLUSION: Final = (
 _SEMI_HONEST: Final = "Semi-honest means following the protocol, but studying everything received."
 
 
-def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
+def describe_guarantee(statement: Statement, facts: RunFacts) -> Section:
     """Describe the guarantee. It is marked as good only if its rating is strong."""
     warnings = (*statement.rating.warnings, *statement.warnings)
-    if facts is not None and facts.risks and facts.risks.confinement:
+    if facts.risks.confinement:
         # The plan's warning about its bundle cannot know the launcher, so the one among the outflows replaces it.
         warnings = tuple(text for text in warnings if facts.bundle not in text)
     items = [Item("Warning", as_sentence(text), tone="open") for text in warnings]
@@ -55,12 +55,11 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
         else:
             items.append(Item("With earlier runs", text))
 
-    reports_metrics = facts is None or facts.reports_metrics
-    contributor = "device" if facts is not None and facts.population else "site"
+    contributor = "device" if facts.population else "site"
     for claim in statement.dp:
-        items += _explain_claim(claim, reports_metrics, contributor)
+        items += _explain_claim(claim, facts.reports_metrics, contributor)
         items += _explain_for_person(claim, facts)
-    if statement.dp and facts is not None:
+    if statement.dp:
         items += _explain_min_rows(facts)
         items += _warn_of_few_rows(facts)
 
@@ -77,8 +76,8 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
             items.append(Item(label.strip().capitalize(), text, is_detail=True))
 
     lead, tone = _summarize(statement, contributor)
-    data = None if facts is None else facts.data
-    if statement.dp and data is not None and data.most_rows > 1 and not _bounds_persons(facts):
+    data = facts.data
+    if statement.dp and data is not None and data.most_rows > 1 and not facts.risks.bounds_persons:
         lead = f"{lead} It does not cover a person with several rows."
         tone = "open"
     if not covers_earlier_runs:
@@ -163,20 +162,16 @@ def _explain_claim(claim: DPClaim, reports_metrics: bool, contributor: str) -> I
     yield Item("Mechanism", points=mechanism, is_detail=claim.epsilon is not None)
 
 
-def _explain_for_person(claim: DPClaim, facts: RunFacts | None) -> Iterator[Item]:
+def _explain_for_person(claim: DPClaim, facts: RunFacts) -> Iterator[Item]:
     """Yield what a claim for one record means for a person with several rows."""
-    data = None if facts is None else facts.data
+    data = facts.data
     if data is None or data.most_rows <= 1 or claim.unit == "client":
         return
 
-    if _bounds_persons(facts):
+    if facts.risks.bounds_persons:
         yield Item("For one person", "Each person counts as one record, so the same ε covers all of their rows.")
     else:
         yield Item("For one person", f"ε protects one row, but a person has up to {data.most_rows:,}.", tone="open")
-
-
-def _bounds_persons(facts: RunFacts | None) -> bool:
-    return bool(facts and facts.risks and facts.risks.bounds_persons)
 
 
 def _explain_min_rows(facts: RunFacts) -> Iterator[Item]:
@@ -232,9 +227,9 @@ def _format_upper_bound(bound: float) -> str:
     return f"{math.ceil(bound * scale) / scale:,.{decimals}f}"
 
 
-def _name_aggregator(visibility: str, facts: RunFacts | None) -> str:
+def _name_aggregator(visibility: str, facts: RunFacts) -> str:
     """Return the statement's visibility as a sentence that names the aggregating machine, if there is only one."""
-    if facts is None or "server" not in facts.roles or "edge" in facts.roles:
+    if "server" not in facts.roles or "edge" in facts.roles:
         return as_sentence(visibility)
 
     server = facts.roles["server"]

@@ -40,9 +40,6 @@ def split_review(request: PendingRun) -> tuple[list[Section], list[Section]]:
     """Return the sections of a request's first screen, and those that are folded."""
     statement = request.statement
     facts = request.facts
-    if statement is None or facts is None:  # the node knows too little for a summary
-        return review_run(request), []
-
     sections = {section.key: section for section in review_run(request)}
     worst, *others = (*_warn_of_dealing_hub(facts), *_list_exposure(statement, facts))
     risks = [Item("Also", points=tuple(others))] if others else []
@@ -217,7 +214,7 @@ def _name_subject(role: str, placed: RoleFacts) -> str:
 
 def _describe_protection(statement: Statement, facts: RunFacts, sections: Mapping[str, Section]) -> Iterator[Item]:
     """Yield what the run's protections leave open, and what it costs."""
-    has_open_sums = bool(facts.risks and facts.risks.has_open_sums)
+    has_open_sums = facts.risks.has_open_sums
     if has_open_sums:
         contribution = "sums" if facts.is_query or facts.scored_weights else "updates"
         text = (
@@ -252,7 +249,7 @@ def _describe_protection(statement: Statement, facts: RunFacts, sections: Mappin
         yield Item("Remedy", text)
 
     # A promise that comes without the exposure may describe the policy, and not this run.
-    if facts.risks and facts.risks.promise and statement.exposure:
+    if facts.risks.promise and statement.exposure:
         label, _, text = facts.risks.promise.partition(": ")
         yield Item(label, as_sentence(text))
 
@@ -298,6 +295,6 @@ def _explain_exact_result(facts: RunFacts) -> str:
         return "The figures are exact, even if the model was trained with differential privacy."
 
     text = "Nothing bounds what this run reveals about one person."
-    if facts.is_query and facts.risks and facts.risks.shows_small_counts and not facts.risks.has_open_sums:
+    if facts.is_query and facts.risks.shows_small_counts and not facts.risks.has_open_sums:
         text += " The server sees the small counts that the answer hides."
     return text

@@ -59,11 +59,8 @@ def review_run(request: PendingRun) -> list[Section]:
     """Return the review of a pending run: who asks, which data, what leaves, who sees it, the guarantee and the cost."""
     statement = request.statement
     facts = request.facts
-    sections = [_describe_submission(request, statement, facts)]
-    if statement is None or facts is None:
-        return [*sections, *_describe_without_facts(request, statement)]
-
-    sections += [
+    sections = [
+        _describe_submission(request, statement, facts),
         _describe_data(request, statement, facts),
         *describe_definitions(facts.definitions, is_vertical=facts.is_vertical),
         *findings.describe_findings(facts.data),
@@ -92,20 +89,18 @@ def _describe_weaker_settings(facts: RunFacts) -> Section:
     return Section("policy", "Weaker settings", lead, items, tone="open")
 
 
-def _describe_submission(request: PendingRun, statement: Statement | None, facts: RunFacts | None) -> Section:
+def _describe_submission(request: PendingRun, statement: Statement, facts: RunFacts) -> Section:
     """Describe who asks for the run, what it computes, and who has approved it so far."""
-    items: list[Item] = []
-    if statement is not None:
-        items += _describe_method(statement)
-    if facts is not None and facts.scored_weights:
+    items = list(_describe_method(statement))
+    if facts.scored_weights:
         items = [item for item in items if item.label != "Builds on"]
         items += _describe_scored_models(facts)
         items += _describe_subgroups(statement)
-    if facts is not None:
-        items += _describe_participation(facts)
-        if facts.driver:
-            items += _describe_evaluations(statement)
-            items.append(_describe_coordinator(facts, unmistakable(request.submitter)))
+
+    items += _describe_participation(facts)
+    if facts.driver:
+        items += _describe_evaluations(statement)
+        items.append(_describe_coordinator(facts, unmistakable(request.submitter)))
 
     for approval in request.approvals:
         items.append(
@@ -135,9 +130,9 @@ def _describe_scored_models(facts: RunFacts) -> list[Item]:
     ]
 
 
-def _describe_subgroups(statement: Statement | None) -> Iterator[Item]:
+def _describe_subgroups(statement: Statement) -> Iterator[Item]:
     """Yield the column by which an evaluation divides this site's people, if it has one."""
-    column = statement.settings.get("protocol", {}).get("by") if statement else None
+    column = statement.settings.get("protocol", {}).get("by")
     if column:
         text = (
             f"The results are also given for each value of '{unmistakable(str(column))}'. This site names the values that at"
@@ -157,9 +152,9 @@ def _describe_origin(trained_run: str) -> Item:
     return Item("Origin", text, tone="open")
 
 
-def _describe_evaluations(statement: Statement | None) -> Iterator[Item]:
+def _describe_evaluations(statement: Statement) -> Iterator[Item]:
     """Yield how often a driver may have a model evaluated, if the plan sets that apart from its rounds."""
-    evaluations = statement.settings.get("protocol", {}).get("evaluations") if statement else None
+    evaluations = statement.settings.get("protocol", {}).get("evaluations")
     if isinstance(evaluations, int):
         yield Item("Evaluations", f"at most {evaluations:,}")
 
@@ -299,38 +294,15 @@ def _describe_output_per_site(facts: RunFacts) -> Item:
     return Item("Output per site", "The submitter gets none, because the policy has per_site_output = false.")
 
 
-def _describe_without_facts(request: PendingRun, statement: Statement | None) -> list[Section]:
-    """Describe a request whose stored description lacks a privacy statement, or for which there is none."""
-    restart = Item(
-        "Incomplete",
-        "Have the plan submitted again to see the columns, the receivers by name and the digest.",
-        tone="open",
-    )
-    sections = [Section("data", "Which data", f"This node's dataset '{unmistakable(request.data)}'.", (restart,))]
-    if statement is not None:
-        points = tuple(
-            f"{each.receiver} learns from {each.senders}: {each.discloses}" for each in statement.disclosures
-        )
-        lead = "These are the messages of all roles."
-        sections.append(Section("leaves", "What leaves this site", lead, (Item("Messages", points=points),)))
-        sections.append(guarantee.describe_guarantee(statement, None))
-
-    if request.privacy:
-        sections.append(Section("cost", "Cost and remaining budget", as_sentence(f"it costs {request.privacy}")))
-
-    return sections
-
-
 def compare_plans(request: PendingRun) -> tuple[str, list[str]]:
     """Return a sentence on the last related accepted plan, and the lines of a unified diff against it."""
-    is_fleet = request.facts is not None and request.facts.population
-    subject = "for this population" if is_fleet else "on this dataset"
+    subject = "for this population" if request.facts.population else "on this dataset"
     if not request.before:
         return f"This node has accepted no related plan {subject} before.", []
 
     # The policy may have accepted the earlier plan by itself, so the reader must not take it for one that was reviewed.
     earlier = f"the last one accepted {subject}"
-    related = request.facts.related if request.facts else None
+    related = request.facts.related
     if related is not None:
         name = unmistakable(related.name)
         submitter = unmistakable(related.submitter)
@@ -338,9 +310,8 @@ def compare_plans(request: PendingRun) -> tuple[str, list[str]]:
             f"that of '{name}' by {submitter} (run {related.run}), which this node accepted, with or without a review"
         )
 
-    has_new_data = request.facts is not None and request.facts.has_new_data
     if request.before == request.plan:
-        caveat = ", but the data has changed since" if has_new_data else ""
+        caveat = ", but the data has changed since" if request.facts.has_new_data else ""
         return f"The plan is identical to {earlier}{caveat}.", []
 
     changes = _keep_changes(_diff_plans(request.before, request.plan))
