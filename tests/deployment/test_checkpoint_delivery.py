@@ -107,7 +107,7 @@ def test_tampered_files_are_refused(tmp_path, digest):
 @pytest.mark.parametrize(
     "changes", [{"approval": "manual"}, {"allow_checkpoints": True}, {"allowed_models": ("sha256:*",)}]
 )
-def test_older_and_automatic_policies_need_an_entry(tmp_path, digest, changes):
+def test_model_needs_an_entry_without_both_manual_approval_and_allow_checkpoints(tmp_path, digest, changes):
     async def scenario():
         async with federation(tmp_path / "fed", TWO, policy=replace(ANYTHING, **changes)) as fed:
             assert "allowed_models" in await finish(fed, digest)

@@ -130,7 +130,7 @@ def test_every_stable_protocol_has_a_table():
 
 def test_every_control_message_and_field_has_a_row():
     rows = TABLES["every-job"].rows
-    current = {kind.__name__.removesuffix("V1") for kind in (*packets.TO_HUB, *packets.IN_RUN)}
+    current = {kind.__name__ for kind in (*packets.TO_HUB, *packets.IN_RUN)}
 
     assert not current - {kind for row in rows for kind in row.classes}
     assert list_documented_fields(rows) == list_fields(packets.Answer) | list_fields(Catalogue)

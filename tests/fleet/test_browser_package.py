@@ -21,7 +21,7 @@ from hansa.fleet.gateway.tokens import issue_token
 from hansa.fleet.protocols.rounds import serialize_parameters
 from hansa.learners import Softmax
 from tests.fleet.gateway.running import RUN, SECRET, get_report_path, run_gateway, wait_until
-from tests.fleet.intake.rounds import POPULATION, make_round
+from tests.fleet.intake.rounds import POPULATION, make_round, release
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(find_obstacle()), reason=find_obstacle())]
 
@@ -86,7 +86,7 @@ def gateway(tmp_path, exported, model):
     payload = msgspec.json.encode(model)
     with run_gateway(tmp_path, allowed_origins=("*",), verdict_timeout=0.01) as gateway:
         blobs = [parameters, graphs.training, graphs.inference]
-        gateway.intake.publish_model(POPULATION, payload, sign(SERVER, MODEL_LABEL, payload), blobs)
+        release(gateway.folder, RUN, model, blobs, sign(SERVER, MODEL_LABEL, payload))
         open_round(gateway, model, 1)
         yield gateway
 

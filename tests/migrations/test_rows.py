@@ -15,9 +15,11 @@ from hansa.deployment.store.tables.privacy_spend import ExpenseTable
 from hansa.deployment.wire.packets import End
 from hansa.deployment.wire.plan_summary import Safeguards
 from hansa.deployment.worker.description import describe
+from hansa.migrations.home.control_messages import read_offer
 from hansa.migrations.home.rows import convert_rows
 from hansa.privacy import GaussianEvent
 from hansa.privacy.renyi_filter import expense
+from tests.releases.harness import HERE, read_json
 
 COST = expense(Allowance(2.0, 1e-5, GaussianEvent(4.0), rounds=3, population=2))
 
@@ -32,7 +34,7 @@ def database(tmp_path):
 
 @pytest.fixture
 def convert(database, tmp_path):
-    return lambda: convert_rows(database, Mailbox(database, Spool(tmp_path / "spool")), 0.0)
+    return lambda: convert_rows(database, Mailbox(database, Spool(tmp_path / "spool")), 0.0, machine="north")
 
 
 @pytest.mark.parametrize(
@@ -48,6 +50,16 @@ def test_expense_of_0_2_gets_the_adjacency_of_its_statement(database, convert, c
     convert()
 
     assert [cost.adjacency for cost, _ in ledger.of("patients")] == [adjacency]
+
+
+@pytest.mark.parametrize(("party", "n_unbudgeted"), [("north", 1), ("server", 0)])
+def test_run_of_0_2_without_a_budget_enters_the_ledger_if_it_used_the_data(database, convert, party, n_unbudgeted):
+    sample = read_json(HERE / "frames" / "0.2.0.json")["hansa.control.offer/1"][0]
+    offer = replace(read_offer(bytes.fromhex(sample)), data="patients", hosts={party: "north"})
+    database.write("UPDATE node_runs SET offer = ?, began = 0", encode(offer))
+    convert()
+
+    assert ExpenseTable(database).count_unbudgeted("patients") == n_unbudgeted
 
 
 def test_summary_of_0_2_gets_safeguards_with_its_quorum(database, convert):

@@ -124,10 +124,12 @@ def test_hub_ends_an_active_run_and_tells_its_nodes(hub, expected):
     with contextlib.closing(Database(hub / "hub.db")) as database:
         mailbox = Mailbox(database, Spool(hub / "spool"))
         for _ in range(2):  # the second call changes nothing
-            convert_rows(database, mailbox, NOW)
+            convert_rows(database, mailbox, NOW, machine="hub")
 
         record = RunTable(database, mailbox).get(expected["under way"]["view"]["run"])
         assert (record.status, record.cause, record.anew) == ("stopped", unfinished_runs.CAUSE, True)
+        listed_for = database.read("SELECT node FROM participations WHERE run = ? ORDER BY node", record.run)
+        assert listed_for == [("north",), ("south",)]
         assert record.described.cast == {"north": "client", "south": "client", "server": "server"}
         assert database.read("SELECT peer, tag FROM outbox") == [(n, "hansa.control.end/1") for n in ("north", "south")]
 

@@ -425,14 +425,3 @@ def test_each_counted_answer_is_audited_once(table: ExpenseTable) -> None:
         assert not budgets.count(RunSpec("a", 1, "", {}, frozenset(), {}), round, rows=1)
 
     assert [call.kwargs["answers"] for call in audit.append.call_args_list] == [1, 2]
-
-
-def test_run_of_0_2_without_a_budget_shows_in_the_balance(table: ExpenseTable) -> None:
-    table._db.write("INSERT INTO node_runs (run, state, offer, since, began) VALUES ('b', 'ended', x'', 0, 0)")
-    runs = Mock()
-    runs.offer.return_value = Mock(data=DATA, hosts={"north": "north"})
-    budgets = DataBudgets(table._db, Policy, Mock(), float)
-
-    budgets.record_earlier_runs(runs, "north")
-
-    assert budgets.balance(DATA).unbudgeted == 1

@@ -12,7 +12,7 @@ from hansa.privacy.statement import Disclosure, Statement
 FEDAVG = '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 3\nquorum = 1.0\n[learner]\nname = "softmax"\n'
 SECURE = '[[aggregation]]\nname = "clip"\nclip_norm = 10.0\n[[aggregation]]\nname = "secure_sum"\n'
 ANALYSIS = '[protocol]\nname = "analysis"\nquery = { name = "statistics", columns = ["age"] }\n'
-DISCLOSURE = Disclosure("server", "client", "Contribution", "one party's model update", 1)
+DISCLOSURE = Disclosure("server", "client", "Contribution", "one party's model update", 1, sender_roles=("client",))
 STATEMENT = Statement("FedAvg", "", (DISCLOSURE,), (), "no noise hides a party", (), {})
 NO_RISKS = RiskFacts("", has_open_sums=False, shows_small_counts=False, related_version="")
 SOME_DATA = DataFacts("csv:table.csv", "", 200, ("age",), 0, {})

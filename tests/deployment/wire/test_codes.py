@@ -165,7 +165,7 @@ def test_rows_of_0_3_0_get_their_codes(tmp_path):
 
     with contextlib.closing(Database(tmp_path / "old.db")) as database:
         mailbox = Mailbox(database, Spool(tmp_path / "spool"))
-        convert_rows(database, mailbox, 0.0)
+        convert_rows(database, mailbox, 0.0, machine="hub")
         runs = RunTable(database, mailbox)
         assert [seat.code for seat in runs.seats("r")] == [reasons.Busy(), reasons.OnStandby(), reasons.CalledUp()]
         assert [event.code for event in runs.events("r")] == [events.Started(3)]

@@ -13,7 +13,6 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import msgspec
 import uvloop
 
 from hansa.core.party.intake import OpenRound
@@ -25,7 +24,7 @@ from hansa.fleet.gateway.server import serve_devices
 from hansa.fleet.gateway.tokens import issue_token
 from hansa.fleet.intake.folder import IntakeFolder
 from hansa.fleet.intake.program_side import DiskIntake
-from tests.fleet.intake.rounds import POPULATION, make_model, make_round, make_vector
+from tests.fleet.intake.rounds import POPULATION, make_model, make_round, make_vector, release
 
 SECRET = b"0123456789abcdef" * 4
 RUN = "run-1"
@@ -73,6 +72,7 @@ def wait_until(condition: Callable[[], object]) -> None:
 class Gateway:
     home: Path
     port: int
+    folder: IntakeFolder
     intake: DiskIntake
 
     def request(self, method: str, path: str, body: Any = None, headers: Mapping[str, str] | None = None) -> Answer:
@@ -92,7 +92,7 @@ class Gateway:
     def open_round(self, round: int = 1, **changes: object) -> OpenRound:
         """Publish a model and open a round, and wait until the server knows both. The probe counts as a rejected report."""
         model, parameters = make_model(round - 1)
-        self.intake.publish_model(POPULATION, msgspec.json.encode(model), b"m" * 64, [parameters])
+        release(self.folder, RUN, model, [parameters])
         opened = make_round(round, **changes)
         self.intake.open_round(opened)
         wait_until(lambda: self.request("PUT", get_report_path(opened, 0)).status == 401)
@@ -121,7 +121,7 @@ def run_gateway(home: Path, **settings: Any) -> Iterator[Gateway]:
     stop_server = started.result(30)
     try:
         with contextlib.closing(IntakeFolder(home)) as folder:
-            yield Gateway(home, port, DiskIntake(folder, RUN, 1))
+            yield Gateway(home, port, folder, DiskIntake(folder, RUN, 1))
     finally:
         stop_server()
         thread.join()

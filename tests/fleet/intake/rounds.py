@@ -4,7 +4,8 @@ import msgspec
 import numpy as np
 
 from hansa.core.party.intake import OpenRound
-from hansa.device.task import Blob, LocalTraining, Model, Privacy, Task, Work
+from hansa.device.task import SERVER, Blob, Envelope, LocalTraining, Model, Privacy, Task, Work
+from hansa.fleet.intake.models import add_model
 
 POPULATION = "phones"
 SIZE = 50
@@ -14,6 +15,12 @@ def make_model(round: int, population: str = POPULATION) -> tuple[Model, bytes]:
     """Return a model and its parameters."""
     parameters = np.arange(round, round + SIZE, dtype="<f4").tobytes()
     return Model(population, round, Blob.of(parameters), None, LocalTraining("sgd", (0.1,))), parameters
+
+
+def release(folder, run, model, blobs, signature=b"m" * 64):
+    """Store a model as a gateway does when its hub has released it."""
+    envelope = Envelope(run, msgspec.json.encode(model), {SERVER: signature})
+    add_model(folder, msgspec.json.encode(envelope), blobs, is_release=True)
 
 
 def make_round(round: int = 1, **changes: object) -> OpenRound:

@@ -18,7 +18,7 @@ from hansa.fleet.intake import cleanup
 from hansa.fleet.intake.folder import LEASE_SECONDS, IntakeFolder
 from hansa.fleet.intake.program_side import DiskIntake
 from hansa.fleet.intake.server_side import IntakeView, ServedRound, SpooledReport
-from tests.fleet.intake.rounds import POPULATION, make_model, make_round, make_vector
+from tests.fleet.intake.rounds import POPULATION, make_model, make_round, make_vector, release
 
 
 class Machine:
@@ -57,7 +57,7 @@ class Machine:
 
     def publish(self, round: int) -> None:
         model, parameters = make_model(round)
-        self.program.publish_model(POPULATION, msgspec.json.encode(model), b"signature", [parameters, b"graph"])
+        release(self.folder, "run", model, [parameters, b"graph"])
 
     def get_model_round(self) -> int:
         self.view.synchronize()
@@ -226,6 +226,19 @@ def test_resumed_run_starts_its_round_afresh(machine: Machine) -> None:
     np.testing.assert_array_equal(machine.program.close_round(1).masked_sum, make_vector(2))
 
 
+def test_run_waits_a_while_for_the_release_of_its_final_model(machine: Machine) -> None:
+    def wait_for(round):
+        start = machine.now
+        machine.program.wait_for_release(POPULATION, round)
+        return machine.now - start
+
+    assert wait_for(1) == pytest.approx(30, abs=1)
+
+    machine.publish(1)
+    assert wait_for(1) == 0
+    assert wait_for(2) == pytest.approx(30, abs=1)
+
+
 def test_folder_does_not_grow_with_the_rounds(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cleanup, "KEPT_ROUNDS", 4)
     machine.publish(0)
@@ -237,7 +250,7 @@ def test_folder_does_not_grow_with_the_rounds(machine: Machine, monkeypatch: pyt
         machine.accept(round, round)
         machine.program.close_round(round)
 
-    machine.publish(0)  # a recovering program repeats itself
+    machine.publish(0)  # a gateway that reconnects gets the release again
     assert machine.get_model_round() == 0
     newest_blobs = {make_model(round)[0].parameters.sha256 for round in (0, 5, 6, 7)} | {sha256(b"graph").hexdigest()}
     assert {path.name for path in machine.folder.blobs.iterdir()} == newest_blobs

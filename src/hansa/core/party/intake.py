@@ -179,8 +179,8 @@ class OverdueNotice(Message, frozen=True):
 class DeviceIntake(Protocol):
     """One run's access to the gateway on this machine."""
 
-    def publish_model(self, population: str, model: bytes, signature: bytes, blobs: Sequence[bytes]) -> None:
-        """Wait a while until this gateway serves a run's final model, which its hub has released."""
+    def wait_for_release(self, population: str, round: int) -> None:
+        """Wait a while until this gateway serves the run's model of ``round``, which its hub has released."""
         ...
 
     def store_task_model(self, model: bytes, blobs: Sequence[bytes]) -> None:

@@ -131,15 +131,6 @@ class DataBudgets:
         self._daily_row_limits: dict[str, tuple[str, int]] = {}  # by run: its dataset and its limit; set by `begin`
         self._last_refusals: dict[str, tuple[int, str]] = {}  # by run: the last query over that limit, and the reason
 
-    def record_earlier_runs(self, runs: NodeRunTable, name: str) -> None:
-        """Add what the ledger lacks of the runs that the node ``name`` still holds."""
-        for run in self._table.list_unrecorded():
-            offer = runs.offer(run)
-            if offer.hosts.get(name) == name:  # The node hosted a client, which is named after it.
-                self._table.add_unbudgeted(run, offer.data)
-
-        self.query_history.resolve_earlier_queries()
-
     def list_frozen(self, data: str) -> tuple[str, ...]:
         """Return the limits of a dataset that the node cannot enforce until its owner confirms the spend."""
         gaps = self.ledger.gaps.list_open(data)

@@ -168,7 +168,7 @@ class Hub:
         """Open the spool, and the tables that several services share."""
         self.spool = open_spool(self.home, self.settings, self.database, self.credentials.sealing)
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=self.metrics.duplicates.add)
-        convert_rows(self.database, self.mailbox, self.clock())
+        convert_rows(self.database, self.mailbox, self.clock(), machine=HUB)
         self.power_loss = PowerLoss(self.database, self.spool)
         self.journal = Journal(self.database, self.mailbox)
         self.members = MemberTable(self.database)

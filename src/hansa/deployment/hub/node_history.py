@@ -37,13 +37,6 @@ class NodeHistory:
         self._mailbox = mailbox
         self._runs = runs
 
-    def record_earlier_runs(self) -> None:
-        """Record the started runs that are in no node's list, as far as the hub still holds them."""
-        for run in self._table.list_unrecorded():
-            record = self._runs.get(run)
-            assert record is not None
-            self.record_start(record, [seat for seat in self._runs.seats(run) if seat.answer == "accepted"])
-
     def record_start(self, record: Record, seats: Sequence[Seat]) -> None:
         """Record what an attempt that starts with these seats costs each node that has data in it."""
         plan = record.described

@@ -112,7 +112,6 @@ class Runs:
             checkpoints=self.checkpoints,
         )
         self.node_history = NodeHistory(database, mailbox, self.table)
-        self.node_history.record_earlier_runs()
         self.joining = Joining(
             run_events=self.run_events,
             journal=journal,

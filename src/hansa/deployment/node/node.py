@@ -200,7 +200,7 @@ class Node:
         on_failure.callback(self.database.engine.close)  # which commits nothing
         self.spool = Spool(home / "spool")
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=self.metrics.duplicates.add)
-        convert_rows(self.database, self.mailbox, self.clock())
+        convert_rows(self.database, self.mailbox, self.clock(), machine=self.name)
         self.power_loss = PowerLoss(self.database, self.spool)
         self.journal = Journal(self.database, self.mailbox)
         self.runs = NodeRunTable(self.database, clock=self.clock)
@@ -262,7 +262,7 @@ class Node:
     def _recover_ledger(self) -> None:
         """Complete the ledger from the audit log and the stored runs, before any run is examined or continued."""
         with self.database.transaction():
-            self.budgets.record_earlier_runs(self.runs, self.name)
+            self.budgets.query_history.resolve_earlier_queries()
             self.ledger_recovery.recover(lost_database=self._has_lost_database, epoch=self.mailbox.epoch)
             self._update_accounts()
 

@@ -138,7 +138,7 @@ def _reset_machine(home: Path, credentials: Credentials, manifest: Manifest, now
 
     spool = Spool(home / "spool")
     with contextlib.closing(Database(path)) as database:
-        convert_rows(database, Mailbox(database, spool), now)
+        convert_rows(database, Mailbox(database, spool), now, machine=credentials.identity.name)
         with database.transaction():
             summary = reset_after_restore(database, spool, min(manifest.time, now), now)
     with AuditLog(home / "audit.log", lambda: now, key=credentials.sealing.sign) as audit:

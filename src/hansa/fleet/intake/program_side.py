@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 
 from hansa.core.party.intake import Arrival, OpenRound, ReportVerdict, RoundTotal
-from hansa.device.task import SERVER, Envelope, Model, Task
+from hansa.device.task import Envelope, Task
 from hansa.fleet.intake import cleanup, counters, models, running_sum
 from hansa.fleet.intake.folder import POLL_SECONDS, IntakeFolder
 
@@ -57,15 +57,12 @@ class DiskIntake:
         self._sleep = sleep
         self._lease_renewed = 0.0
 
-    def publish_model(self, population: str, model: bytes, signature: bytes, blobs: Sequence[bytes]) -> None:
-        """Store a model below all numbered releases, and wait for the hub's release of it."""
-        envelope = msgspec.json.encode(Envelope(self._run, model, {SERVER: signature}))
-        models.add_model(self._folder, envelope, blobs, is_release=True)
-
-        round = msgspec.json.decode(model, type=Model).round
+    def wait_for_release(self, population: str, round: int) -> None:
+        """Wait a while until the newest release of a population is this run's model of ``round`` or of a later one."""
         for _ in range(int(_RELEASE_SECONDS / POLL_SECONDS)):
-            newest = next(item for item in models.list_releases(self._folder) if item.model.population == population)
-            if newest.run == self._run and newest.model.round >= round:
+            releases = (item for item in models.list_releases(self._folder) if item.model.population == population)
+            newest = next(releases, None)
+            if newest is not None and newest.run == self._run and newest.model.round >= round:
                 return
             self._sleep(POLL_SECONDS)
 

@@ -16,7 +16,7 @@ from hansa.core.tensor import Tensor
 from hansa.core.terms import share_of
 from hansa.crypto.zk.pine import Pine
 from hansa.device.report import count_words
-from hansa.device.task import HELPER, SERVER, Task
+from hansa.device.task import HELPER, SERVER, Model, Task
 from hansa.errors import DeadlineExpired
 from hansa.fleet.protocols.messages import (
     GATEWAY,
@@ -207,14 +207,13 @@ class _RealDevices:
         self._intake = intake
 
     async def publish_model(self, publication: Publication) -> None:
-        blobs = [serialize_parameters(publication.params), *(graph.array.tobytes() for graph in publication.graphs)]
-        if publication.task:
-            await self._me.compute(self._intake.store_task_model, publication.model, blobs)
+        if not publication.task:
+            final_round = msgspec.json.decode(publication.model, type=Model).round
+            await self._me.compute(self._intake.wait_for_release, self._population, final_round)
             return
 
-        await self._me.compute(
-            self._intake.publish_model, self._population, publication.model, publication.model_signature, blobs
-        )
+        blobs = [serialize_parameters(publication.params), *(graph.array.tobytes() for graph in publication.graphs)]
+        await self._me.compute(self._intake.store_task_model, publication.model, blobs)
 
     async def open_round(self, publication: Publication, opened: OpenRound) -> None:
         await self._me.compute(self._intake.open_round, opened)

@@ -60,18 +60,17 @@ class Publication(Numbered, frozen=True):
 
     Args:
         task, signatures: the round's task, and its signatures by party; empty after the last round.
-        model, model_signature: the JSON of the newest :class:`~hansa.device.task.Model`; empty without a model.
+        model: the JSON of the newest :class:`~hansa.device.task.Model`; empty without a model.
         graphs: the bytes of its graphs.
         params: its parameters.
     """
 
-    tag = "hansa.fleet.publication/1"
+    tag = "hansa.fleet.publication/2"
     discloses = "the round's public task and the current model, which every admitted device may download"
 
     task: bytes
     signatures: dict[str, bytes]
     model: bytes
-    model_signature: bytes
     graphs: list[Tensor]
     params: Params
 
@@ -79,7 +78,7 @@ class Publication(Numbered, frozen=True):
 class KeyedPublication(Publication, frozen=True):
     """A publication whose task asks for proofs, with the round's verification key, which no device may learn."""
 
-    tag = "hansa.fleet.keyed-publication/1"
+    tag = "hansa.fleet.keyed-publication/2"
     discloses = "the round's public task, the current model, and the random key under which proofs are verified"
 
     verify_key: bytes

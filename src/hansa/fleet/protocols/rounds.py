@@ -20,7 +20,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.device.graph_files import GraphFiles
 from hansa.device.norm import compute_norm
 from hansa.device.report import decode_sum
-from hansa.device.task import HELPER, MODEL_LABEL, SERVER, TASK_LABEL, Model, Task, Work
+from hansa.device.task import HELPER, SERVER, TASK_LABEL, Model, Task, Work
 from hansa.errors import RunError
 from hansa.fleet.protocols.messages import (
     GATEWAY,
@@ -175,19 +175,17 @@ async def _publish(
     signatures: dict[str, bytes],
     verify_key: bytes = b"",
 ) -> None:
-    """Sign the model, and send it to the gateways with the task."""
+    """Send the model to the gateways with the task."""
     model = b""
-    model_signature = b""
     params = Params.of({})
     graphs: list[Tensor] = []
     if served is not None:
         model = msgspec.json.encode(served.model)
-        model_signature = await me.sign(MODEL_LABEL, model)
         params = served.params
         if served.graphs is not None:
             graphs = [Tensor(np.frombuffer(content, np.uint8)) for content in served.graphs.contents]
 
-    publication = Publication(round, task, signatures, model, model_signature, graphs, params)
+    publication = Publication(round, task, signatures, model, graphs, params)
     if verify_key:
         publication = KeyedPublication(**msgspec.structs.asdict(publication), verify_key=verify_key)
     await broadcast(me, me.roster[GATEWAY], publication)

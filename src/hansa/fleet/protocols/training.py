@@ -298,7 +298,7 @@ async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: 
 
 
 async def _offer_final_model(protocol: Fleet, me: Party, served: ServedModel) -> None:
-    """Offer the last model as the plan says. Gateways serve whatever is published, so they get it only after its release."""
+    """Offer the last model as the plan says, and wait for the gateways to serve it if it is released."""
     if not protocol.train or protocol.release == "manual":
         await offer_model(me, served, score=None)  # a run that resumes after its last round may not have offered it
     elif protocol.release == "every_round":

@@ -17,7 +17,7 @@ from hansa.deployment.store.tables.privacy_spend import ExpenseTable
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Event
 from hansa.errors import HansaError
-from hansa.migrations.home import control_messages, reasons, standing_approvals, unfinished_runs
+from hansa.migrations.home import control_messages, reasons, standing_approvals, unfinished_runs, unrecorded_runs
 
 _CONVERSION: Final = "rows"
 _MESSAGE_COLUMNS: Final[tuple[tuple[str, str, Callable[[bytes], Message]], ...]] = (
@@ -29,8 +29,10 @@ _MESSAGE_COLUMNS: Final[tuple[tuple[str, str, Callable[[bytes], Message]], ...]]
 _DAMAGE: Final = (HansaError, msgspec.MsgspecError, LookupError, TypeError)
 
 
-def convert_rows(database: Database, mailbox: Mailbox, now: float) -> None:
+def convert_rows(database: Database, mailbox: Mailbox, now: float, *, machine: str) -> None:
     """Bring the rows of a hub's or a node's database to today's form in one transaction, unless that has been done.
+
+    ``machine`` is the name of the hub or the node.
 
     Raises:
         StoreError: the database cannot be read or written.
@@ -43,6 +45,7 @@ def convert_rows(database: Database, mailbox: Mailbox, now: float) -> None:
         _add_codes(database)
         _mark_replace_one_expenses(database)
         standing_approvals.convert_standing_approvals(database)
+        unrecorded_runs.record_runs(database, mailbox, machine)
         withdraw_retired_messages(database, mailbox)
         unfinished_runs.end_unfinished(database, mailbox, now)
         database.write("DELETE FROM pending_conversions WHERE name = ?", _CONVERSION)

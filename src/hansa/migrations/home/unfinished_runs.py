@@ -19,8 +19,8 @@ CAUSE: Final = "ended by the upgrade, because a run of Hansa 0.8.0 or earlier ca
 def end_unfinished(database: Database, mailbox: Mailbox, now: float) -> None:
     """Stop a hub's queued and active runs, and tell their nodes. The descriptions must have been converted.
 
-    A node needs no such step: its start ends the attempts that were under way, and it refuses a run's second offer with
-    another plan.
+    A node needs no such step: its start ends all attempts that were offered before the upgrade, and it refuses a run's
+    second offer with another plan.
     """
     database.write("UPDATE runs SET anew = 1 WHERE status != 'completed'")  # no later attempt uses their checkpoints
 

@@ -37,13 +37,3 @@ class ParticipationTable:
             _PAGE_ENTRIES,
         )
         return [Participation(*row) for row in rows]
-
-    def list_unrecorded(self) -> list[str]:
-        """Return the runs that have started but are in no node's list."""
-        # The column `started` is already set while a run waits for its parties.
-        rows = self._db.read(
-            "SELECT run FROM runs WHERE run NOT IN (SELECT run FROM participations)"
-            " AND (status IN ('running', 'completed') OR round IS NOT NULL OR run IN (SELECT run FROM traffic))"
-            " ORDER BY created, run"
-        )
-        return [str(run) for (run,) in rows]

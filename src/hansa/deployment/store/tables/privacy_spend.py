@@ -115,14 +115,6 @@ class ExpenseTable:
         """Return the number of runs that used ``data`` without a privacy budget."""
         return sum(int(self._db.read(_UNBUDGETED_QUERY, name)[0][0]) for name in self._keys.list_names(data))
 
-    def list_unrecorded(self) -> list[str]:
-        """Return the started runs that the ledger does not hold."""
-        rows = self._db.read(
-            "SELECT run FROM node_runs WHERE began IS NOT NULL"
-            " AND run NOT IN (SELECT run FROM expenses) AND run NOT IN (SELECT run FROM unbudgeted_runs)"
-        )
-        return [str(run) for (run,) in rows]
-
     def mark_replace_one(self, run: str) -> None:
         """Record that a run's privacy spend holds under replace-one adjacency."""
         ((expense,),) = self._db.read("SELECT expense FROM expenses WHERE run = ?", run)
