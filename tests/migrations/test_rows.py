@@ -100,6 +100,14 @@ def test_standing_approval_keeps_its_values_and_loses_only_what_is_now_always_so
     }
 
 
+def test_only_standing_approvals_of_definitions_remain(database, convert):
+    for run in ("a", ""):
+        database.write("INSERT INTO approved_definitions VALUES ('patients', 'digest', ?, x'00')", run)
+    convert()
+
+    assert database.read("SELECT run FROM approved_definitions") == [("",)]
+
+
 def test_queued_message_of_a_retired_class_is_withdrawn(database, convert):
     for seq, tag in enumerate(["hansa.control.answer/1", End.tag]):
         database.write("INSERT INTO outbox VALUES ('hub', '', ?, '', '', 0, ?, 1, x'00', '')", seq, tag)

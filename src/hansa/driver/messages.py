@@ -17,7 +17,7 @@ from hansa.analytics.query import Answer
 from hansa.core.disclosure import Released
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.patterns.progress import add_notes, read_notes
+from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import Numbered, Progress
 from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Tensor
@@ -177,15 +177,15 @@ class CoordinatorState(Message, frozen=True):
 
     @property
     def notes(self) -> tuple[RoundNote, ...]:
-        """The notes of the latest round. Without their entry in ``memory``, they are those of ``record``."""
+        """The notes of the latest round."""
         if _NOTES not in self.memory:
-            return read_notes(self.record)
+            return ()
         return msgspec.msgpack.decode(self.memory[_NOTES].array.tobytes(), type=tuple[RoundNote, ...])
 
     @property
     def report(self) -> Progress:
         """The latest round's record with its notes."""
-        return add_notes(msgspec.structs.replace(self.record, note=""), self.notes)
+        return add_notes(self.record, self.notes)
 
 
 def pack_memory(

@@ -1,18 +1,19 @@
-"""The signatures of audit log format 1, which release 0.1.0 wrote.
+"""The rules of the audit logs that earlier releases signed: format 1 of release 0.1.0, and the valuations of 0.6.0.
 
-Its records and their hash chain are those of format 2. It has no Merkle tree and no ``audit.head``: a head is the
-number and the SHA-256 of a line, and a ``checkpoint`` record signs the line before it.
+The records of format 1 and their hash chain are those of format 2. It has no Merkle tree and no ``audit.head``: a
+head is the number and the SHA-256 of a line, and a ``checkpoint`` record signs the line before it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, Protocol
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from hansa.core.protocol.coalitions import Training
 from hansa.errors import AuditError
 
 FORMAT: Final = "hansa.audit/1"
@@ -70,3 +71,13 @@ def _verify_checkpoint(path: Path, record: Record, signer: Ed25519PublicKey | No
         signer.verify(bytes.fromhex(str(record.fields.get("signature"))), statement)
     except InvalidSignature, ValueError:
         raise AuditError(f"{path}: the checkpoint in line {record.n} has an invalid signature") from None
+
+
+def find_free_riders(trainings: Iterable[Training], values: Mapping[str, float]) -> list[str]:
+    """Return the parties of a logged valuation whose value release 0.6.0 divided among the others.
+
+    It gave exactly 0 to a site that it took for a free rider, and only if no coalition had a single member.
+    """
+    if any(len(training.members) == 1 for training in trainings):
+        return []
+    return sorted(party for party, value in values.items() if value == 0)

@@ -110,6 +110,7 @@ def _verify(run: SavedRun, location: str, key: str, home: Path) -> str:
     """
     from hansa.cli.audit.log_mirror import open_mirror
     from hansa.deployment.audit_log import mirror
+    from hansa.migrations.audit_log import find_free_riders
 
     valuation = find_valuation(run.records)
     run_id = "" if run.virtual else str(run.table("settings").get("run", ""))
@@ -123,9 +124,7 @@ def _verify(run: SavedRun, location: str, key: str, home: Path) -> str:
     if scores != collect_scores(run.records):
         raise AuditError("the coalitions' scores in the run's folder differ from those in the hub's log")
 
-    # A stored log may give exactly 0 to a site that was taken for a free rider.
-    is_truncated = all(len(training.members) != 1 for training in scores)
-    null_players = sorted(party for party, value in logged_values.items() if is_truncated and value == 0)
+    null_players = find_free_riders(scores, logged_values)
     try:
         recomputed = compute_values(scores, null_players=null_players)
     except KeyError, ValueError:

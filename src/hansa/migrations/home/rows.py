@@ -44,6 +44,7 @@ def convert_rows(database: Database, mailbox: Mailbox, now: float, *, machine: s
         _convert_messages(database)
         _add_codes(database)
         _mark_replace_one_expenses(database)
+        _delete_approvals_for_one_run(database)
         standing_approvals.convert_standing_approvals(database)
         unrecorded_runs.record_runs(database, mailbox, machine)
         withdraw_retired_messages(database, mailbox)
@@ -91,6 +92,11 @@ def _add_codes(database: Database) -> None:
             event = reasons.upgrade_event(Event(*row))
             statement = "UPDATE events SET data = ?, detail = ? WHERE number = ?"
             database.write(statement, event.progress, event.detail, event.number)
+
+
+def _delete_approvals_for_one_run(database: Database) -> None:
+    """Delete the approvals of definitions that 0.4.0 stored for a single run. The upgrade ends those runs."""
+    database.write("DELETE FROM approved_definitions WHERE run != ''")
 
 
 def _mark_replace_one_expenses(database: Database) -> None:

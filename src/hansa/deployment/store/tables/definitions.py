@@ -11,7 +11,7 @@ from hansa.deployment.store.rows import decode_value
 from hansa.deployment.wire.definitions import DefinitionApproval
 
 _ALL_RUNS: Final = ""
-"""The run of a *standing* approval, which holds until the owner revokes it."""
+"""The value of the column ``run``. Every approval is *standing*: it holds until the owner revokes it."""
 
 
 @final
@@ -44,9 +44,5 @@ class DefinitionTable:
         return [decode_value(encoded, DefinitionApproval, self._db.engine.name) for (encoded,) in rows]
 
     def revoke(self, data: str, digest: str) -> None:
-        """Delete every approval of some definitions for a dataset."""
+        """Delete the approval of some definitions for a dataset."""
         self._db.write("DELETE FROM approved_definitions WHERE data = ? AND digest = ?", data, digest)
-
-    def forget(self, run: str) -> None:
-        """Delete the approval that holds only for this run."""
-        self._db.write("DELETE FROM approved_definitions WHERE run = ?", run)

@@ -291,7 +291,6 @@ class NodeRunTable:
         self._offers.pop(run, None)
         self.data_versions.forget(run)
         self.holds.forget(run)
-        self.definitions.forget(run)
         self.sketches.forget(run)
         for table in ("node_runs", "results", "recalls", "approvals", "differencing_requests"):
             self._db.write(f"DELETE FROM {table} WHERE run = ?", run)  # noqa: S608 - our own names
