@@ -10,13 +10,16 @@ import hansa as hs
 from hansa.core.message import encode
 from hansa.core.privacy.allowance import Allowance
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Database, Mailbox
+from hansa.deployment.store import Database, Mailbox, NodeRunTable
 from hansa.deployment.store.tables.privacy_spend import ExpenseTable
 from hansa.deployment.wire.packets import End
+from hansa.deployment.wire.plan_summary import Safeguards
 from hansa.deployment.worker.description import describe
+from hansa.migrations.home.control_messages import read_offer
 from hansa.migrations.home.rows import convert_rows
 from hansa.privacy import GaussianEvent
 from hansa.privacy.renyi_filter import expense
+from tests.releases.harness import HERE, read_json
 
 COST = expense(Allowance(2.0, 1e-5, GaussianEvent(4.0), rounds=3, population=2))
 
@@ -31,7 +34,7 @@ def database(tmp_path):
 
 @pytest.fixture
 def convert(database, tmp_path):
-    return lambda: convert_rows(database, Mailbox(database, Spool(tmp_path / "spool")), 0.0)
+    return lambda: convert_rows(database, Mailbox(database, Spool(tmp_path / "spool")), 0.0, machine="north")
 
 
 @pytest.mark.parametrize(
@@ -47,6 +50,25 @@ def test_expense_of_0_2_gets_the_adjacency_of_its_statement(database, convert, c
     convert()
 
     assert [cost.adjacency for cost, _ in ledger.of("patients")] == [adjacency]
+
+
+@pytest.mark.parametrize(("party", "n_unbudgeted"), [("north", 1), ("server", 0)])
+def test_run_of_0_2_without_a_budget_enters_the_ledger_if_it_used_the_data(database, convert, party, n_unbudgeted):
+    sample = read_json(HERE / "frames" / "0.2.0.json")["hansa.control.offer/1"][0]
+    offer = replace(read_offer(bytes.fromhex(sample)), data="patients", hosts={party: "north"})
+    database.write("UPDATE node_runs SET offer = ?, began = 0", encode(offer))
+    convert()
+
+    assert ExpenseTable(database).count_unbudgeted("patients") == n_unbudgeted
+
+
+def test_summary_of_0_2_gets_safeguards_with_its_quorum(database, convert):
+    described = describe(hs.Plan(hs.FedAvg(rounds=2, cohort=4, quorum=0.75), hs.learners.Softmax()).to_toml())
+    stored = replace(described, summary=replace(described.summary, safeguards=None))
+    database.write("UPDATE node_runs SET described = ?", encode(stored))
+    convert()
+
+    assert NodeRunTable(database).described("a").summary.safeguards == Safeguards(quorum=0.75)
 
 
 def test_standing_approval_follows_a_reworded_claim(database, convert):
@@ -76,6 +98,14 @@ def test_standing_approval_keeps_its_values_and_loses_only_what_is_now_always_so
         "protocol.guided_splits": "False",
         "protocol.rounds": "a number",
     }
+
+
+def test_only_standing_approvals_of_definitions_remain(database, convert):
+    for run in ("a", ""):
+        database.write("INSERT INTO approved_definitions VALUES ('patients', 'digest', ?, x'00')", run)
+    convert()
+
+    assert database.read("SELECT run FROM approved_definitions") == [("",)]
 
 
 def test_queued_message_of_a_retired_class_is_withdrawn(database, convert):

@@ -200,7 +200,7 @@ class Node:
         on_failure.callback(self.database.engine.close)  # which commits nothing
         self.spool = Spool(home / "spool")
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=self.metrics.duplicates.add)
-        convert_rows(self.database, self.mailbox, self.clock())
+        convert_rows(self.database, self.mailbox, self.clock(), machine=self.name)
         self.power_loss = PowerLoss(self.database, self.spool)
         self.journal = Journal(self.database, self.mailbox)
         self.runs = NodeRunTable(self.database, clock=self.clock)
@@ -262,7 +262,7 @@ class Node:
     def _recover_ledger(self) -> None:
         """Complete the ledger from the audit log and the stored runs, before any run is examined or continued."""
         with self.database.transaction():
-            self.budgets.record_earlier_runs(self.runs, self.name)
+            self.budgets.query_history.resolve_earlier_queries()
             self.ledger_recovery.recover(lost_database=self._has_lost_database, epoch=self.mailbox.epoch)
             self._update_accounts()
 
@@ -487,10 +487,13 @@ class Node:
         self._spawn(self.requirements.launcher.run())
 
     def _end_attempts_after_upgrade(self) -> None:
-        """End the attempts that began under another protocol version. The upgraded hub offers their runs again."""
+        """End the attempts that were offered under another protocol version. The upgraded hub offers their runs again.
+
+        That includes those that have not started, so that no run is shown, approved or begun on an outdated examination.
+        """
         cause = f"this node was upgraded to Hansa {packets.SOFTWARE} during this attempt"
-        for started in self.runs.all(("started",)):
-            self.active_runs.end(End(started.run, self.runs.attempt(started.run), "stopped", cause))
+        for node_run in self.runs.all(UNDER_WAY):
+            self.active_runs.end(End(node_run.run, self.runs.attempt(node_run.run), "stopped", cause))
 
         record_protocol(self.database)
 
