@@ -12,10 +12,12 @@ from hansa.core.patterns.progress import decode_progress
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.round_notes import RoundNote
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Database, Mailbox
+from hansa.deployment.store import Database, Mailbox, NodeRunTable
 from hansa.deployment.store.tables.privacy_spend import ExpenseTable
 from hansa.deployment.wire.packets import End
+from hansa.deployment.wire.plan_summary import Safeguards
 from hansa.deployment.worker.description import describe
+from hansa.migrations.home.control_messages import read_offer
 from hansa.migrations.home.rows import convert_rows
 from hansa.privacy import GaussianEvent
 from hansa.privacy.renyi_filter import expense
@@ -34,7 +36,7 @@ def database(tmp_path):
 
 @pytest.fixture
 def convert(database, tmp_path):
-    return lambda: convert_rows(database, Mailbox(database, Spool(tmp_path / "spool")), 0.0)
+    return lambda: convert_rows(database, Mailbox(database, Spool(tmp_path / "spool")), 0.0, machine="north")
 
 
 @pytest.mark.parametrize(
@@ -65,6 +67,25 @@ def test_report_with_a_former_tag_is_converted_and_a_damaged_one_stays(database,
     assert damaged == b"damaged"
 
 
+@pytest.mark.parametrize(("party", "n_unbudgeted"), [("north", 1), ("server", 0)])
+def test_run_of_0_2_without_a_budget_enters_the_ledger_if_it_used_the_data(database, convert, party, n_unbudgeted):
+    sample = read_json(HERE / "frames" / "0.2.0.json")["hansa.control.offer/1"][0]
+    offer = replace(read_offer(bytes.fromhex(sample)), data="patients", hosts={party: "north"})
+    database.write("UPDATE node_runs SET offer = ?, began = 0", encode(offer))
+    convert()
+
+    assert ExpenseTable(database).count_unbudgeted("patients") == n_unbudgeted
+
+
+def test_summary_of_0_2_gets_safeguards_with_its_quorum(database, convert):
+    described = describe(hs.Plan(hs.FedAvg(rounds=2, cohort=4, quorum=0.75), hs.learners.Softmax()).to_toml())
+    stored = replace(described, summary=replace(described.summary, safeguards=None))
+    database.write("UPDATE node_runs SET described = ?", encode(stored))
+    convert()
+
+    assert NodeRunTable(database).described("a").summary.safeguards == Safeguards(quorum=0.75)
+
+
 def test_standing_approval_follows_a_reworded_claim(database, convert):
     approval = {"run": "a", "terms": {"claims": "view; nodes (0.3.0 or later) report none, and"}}
     database.write("INSERT INTO standing_approvals VALUES ('a', ?)", msgspec.msgpack.encode(approval))
@@ -92,6 +113,14 @@ def test_standing_approval_keeps_its_values_and_loses_only_what_is_now_always_so
         "protocol.guided_splits": "False",
         "protocol.rounds": "a number",
     }
+
+
+def test_only_standing_approvals_of_definitions_remain(database, convert):
+    for run in ("a", ""):
+        database.write("INSERT INTO approved_definitions VALUES ('patients', 'digest', ?, x'00')", run)
+    convert()
+
+    assert database.read("SELECT run FROM approved_definitions") == [("",)]
 
 
 def test_queued_message_of_a_retired_class_is_withdrawn(database, convert):
