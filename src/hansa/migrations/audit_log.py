@@ -1,7 +1,7 @@
-"""The rules of the audit logs that earlier releases signed: format 1 of release 0.1.0, and the valuations of 0.6.0.
+"""The signatures of audit log format 1, which release 0.1.0 wrote.
 
-The records of format 1 and their hash chain are those of format 2. It has no Merkle tree and no ``audit.head``: a
-head is the number and the SHA-256 of a line, and a ``checkpoint`` record signs the line before it.
+Its records and their hash chain are those of format 2. It has no Merkle tree and no ``audit.head``: a head is the
+number and the SHA-256 of a line, and a ``checkpoint`` record signs the line before it.
 """
 
 from __future__ import annotations
