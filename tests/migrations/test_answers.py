@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from hansa.analytics import Answer
-from hansa.artifacts.result_table import read_answer
+from hansa.artifacts.result_table import describe_answer, read_answer
 from hansa.migrations.answers import upgrade_answer
 
 STORED_AND_CURRENT = [
@@ -41,3 +41,8 @@ def test_both_stored_forms_of_a_run_folder_are_converted():
 
     for form in forms:
         assert read_answer({"answer": form}).get_column("std") == [9.0]
+
+
+def test_a_present_answer_keeps_a_column_that_has_a_former_name():
+    answer = Answer.of(["age"], {"count": [30.0], "mean": [50.0], "deviation": [9.0]})
+    assert read_answer({"answer": describe_answer(answer)}).get_column("deviation") == [9.0]

@@ -136,6 +136,13 @@ def _check_ended(stored_view: Table) -> None:
     require_same(True, fetched.records[-1].round >= stored_view["round"], "whether it has its last round")
     require_same(True, fetched.params.size > 0, "whether it has a model")
 
+    refusal = ""
+    try:
+        run_command("resume", run, "--home", "homes/ada")
+    except Broken as error:
+        refusal = " ".join(str(error).split())
+    require_same(True, "submit its plan again" in refusal, "whether hansa resume names the remedy")
+
 
 def _check_backups(expected: Table, breaks: Breaks) -> None:
     for name, head in expected["heads of backups"].items():

@@ -23,6 +23,7 @@ ANSWER_FOLDER = "answer"
 """The name of the folder with the tables and figures of a query's answer."""
 ANSWER_PATTERNS = tuple(f"{ANSWER_FOLDER}/*.{suffix}" for suffix in ("csv", "xlsx", "tex", "svg", "txt"))
 """The paths of those files in the run's folder."""
+_ANSWER_FORMAT = "hansa.answer/2"
 
 
 @runtime_checkable
@@ -106,6 +107,7 @@ def describe_answer(result: object) -> dict[str, str]:
 
     fields = to_plain_data(result)
     forms = {
+        "format": _ANSWER_FORMAT,
         "text": str(result),
         "csv": to_csv(result),
         "json": dumps(fields),
@@ -115,10 +117,17 @@ def describe_answer(result: object) -> dict[str, str]:
     return forms | {"accounting": accounting} if accounting else forms
 
 
-def get_answer(status: Mapping[str, object], form: Literal["text", "csv", "json", "exact", "accounting"]) -> str:
+def get_answer(
+    status: Mapping[str, object], form: Literal["format", "text", "csv", "json", "exact", "accounting"]
+) -> str:
     """Return a form of the answer in a run's status; empty if it has none."""
     answer = status.get("answer")
     return str(answer.get(form, "")) if isinstance(answer, Mapping) else ""
+
+
+def convert_answer[Table: msgspec.Struct](answer: Table, status: Mapping[str, object]) -> Table:
+    """Return an answer that was decoded from a run's status, in the present format."""
+    return answer if get_answer(status, "format") == _ANSWER_FORMAT else upgrade_answer(answer)
 
 
 def read_answer(status: Mapping[str, object]) -> AnswerView | None:
@@ -129,6 +138,6 @@ def read_answer(status: Mapping[str, object]) -> AnswerView | None:
             answer = msgspec.msgpack.decode(b64decode(exact), type=AnswerView)
         else:
             answer = msgspec.convert(read_json_answer(get_answer(status, "json")), AnswerView)
-        return upgrade_answer(answer)
+        return convert_answer(answer, status)
     except ValueError, TypeError, LookupError, AttributeError, RecursionError:
         return None

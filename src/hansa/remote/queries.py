@@ -13,7 +13,6 @@ from hansa.analytics.query import Answer
 from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.message import decode
-from hansa.migrations.answers import upgrade_answer
 from hansa.plan import Plan
 from hansa.remote.federation import QUERIES, Queries
 from hansa.remote.run import DECODE_QUERY_ANSWER
@@ -26,7 +25,7 @@ def _decode_answer(saved: SavedRun, frame: str) -> Answer:
     # Unlike the frame, this form keeps the order of the tables and notes.
     exact = result_table.get_answer(saved.status, "exact")
     answer = msgspec.msgpack.decode(b64decode(exact), type=Answer) if exact else decode(b64decode(frame), Answer)
-    return upgrade_answer(answer)
+    return result_table.convert_answer(answer, saved.status)
 
 
 def _run_folds(

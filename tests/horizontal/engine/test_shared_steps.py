@@ -1,7 +1,7 @@
 """DP-SGD with shared noise: its model, its noise, what a site refuses, and its recovery."""
 
-import threading
 import re
+import threading
 from dataclasses import replace
 from itertools import product
 

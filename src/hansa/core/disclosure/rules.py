@@ -15,13 +15,14 @@ from hansa.core.disclosure.declarations import (
     raises_limit,
     setting,
 )
+from hansa.core.stated_settings import RecordsSettings, get_stated_names
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
 
 @final
 @dataclass(frozen=True, kw_only=True)
-class DisclosureRules:
+class DisclosureRules(RecordsSettings):
     """The ``[policy.disclosure]`` table of a node: the rules that its output checker applies in addition to ``min_rows``.
 
     Wherever a rule speaks of rows, it counts people if the dataset names its ``person`` column.
@@ -167,14 +168,14 @@ _BEYOND_COUNTS: Final = (
 def apply_profile(profile: str, rules: DisclosureRules) -> DisclosureRules:
     """Return the rules that hold under a profile, given the policy's ``disclosure`` table.
 
-    ``"trusted"`` lifts the rules that have their default, and keeps a limit that the owner has changed.
+    ``"trusted"`` lifts the rules that the table leaves open. One that the owner has written holds, even at its default.
     """
     if profile != "trusted":
         return rules
 
-    defaults = DisclosureRules()
-    unchanged = [name for name in _BEYOND_COUNTS if getattr(rules, name) == getattr(defaults, name)]
-    return replace(rules, **{name: getattr(MIN_ROWS_ONLY, name) for name in unchanged})
+    stated = get_stated_names(rules) or ()
+    left_open = [name for name in _BEYOND_COUNTS if name not in stated]
+    return replace(rules, **{name: getattr(MIN_ROWS_ONLY, name) for name in left_open})
 
 
 _FLAGS: Final = (

@@ -27,6 +27,7 @@ from typing import final
 from msgspec.structs import replace
 
 from hansa.config.extras import require_model_libraries
+from hansa.config.toml import tables_of
 from hansa.core.codes import encode_code
 from hansa.core.message import encode
 from hansa.deployment.hub.checkpoints import HubCheckpoints
@@ -63,6 +64,7 @@ from hansa.deployment.wire.reasons import Awaited
 from hansa.deployment.wire.waiting import describe_wait, find_waits, name_party
 from hansa.deployment.wire.worker_messages import Body, Described
 from hansa.errors import ConfigError, MessageRefused, NotAuthorized
+from hansa.plan.resolved import NON_DEFAULT
 
 
 @final
@@ -385,6 +387,12 @@ class Runs:
         record = self.run_events.get(run)
         if record.status not in ("stopped", "failed"):
             raise ConfigError(f"run {run} is {record.status}; only a run that was stopped or failed can be resumed")
+
+        # A node computes a run's digest from the plan with every setting, so it would refuse this one.
+        if NON_DEFAULT not in tables_of(record.described.plan):
+            raise ConfigError(
+                f"run {run} cannot be resumed, because it was stored without all its settings; submit its plan again"
+            )
 
         self._require_capacity(record.owner)
         seats = self.table.seats(run)

@@ -29,6 +29,16 @@ def test_one_word_in_a_new_file_selects_the_trusted_profile():
     assert "profile" in list_relaxed_settings(Policy(), policy)
 
 
+def test_the_trusted_profile_keeps_a_written_rule_that_equals_the_default():
+    text = (
+        template_node() + 'profile = "trusted"\ndisclosure = { max_parameters_per_row = 0.33, check_dominance = true }'
+    )
+    rules = parse(NodeSettings, text, Path("node.toml")).policy.disclosure
+
+    assert (rules.max_parameters_per_row, rules.check_dominance) == (0.33, True)
+    assert (rules.max_levels, rules.check_complements) == (0, False)
+
+
 @pytest.mark.parametrize(
     "settings",
     [

@@ -122,7 +122,7 @@ class Policy:
             a few missing values.
 
             ``"trusted"`` lifts the rules of ``disclosure`` that go beyond small counts, except for limits that the
-            owner has changed. ``"private"`` needs a ``max_epsilon`` for every dataset.
+            owner has written. ``"private"`` needs a ``max_epsilon`` for every dataset.
         release: ``"manual"`` makes the hub hold each run's result until this node's owner releases it; ``"automatic"``
             does not.
 
