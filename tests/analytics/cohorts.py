@@ -7,6 +7,7 @@ import pandas as pd
 
 import hansa as hs
 from hansa.analytics import Analysis
+from tests.analytics.node_settings import simulate_with_policy
 from tests.generated.disclosure.hospitals import POLICY, simulate_at_nodes
 
 SECURE = hs.clip(1.0) | hs.secure_sum()
@@ -52,11 +53,11 @@ def split_by_site(frame):
     return {site: rows.drop(columns="site").reset_index(drop=True) for site, rows in frame.groupby("site")}
 
 
-def ask(query, frame=COHORT, *, secure=False, min_rows=1, **options):
+def ask(query, frame=COHORT, *, secure=False, min_rows=1, node=None, **options):
     """Return the answer of a simulation."""
     plan = hs.Plan(Analysis(query=query, min_rows=min_rows), aggregation=SECURE if secure else hs.mean())
     data = hs.data.load(split_by_site(frame), **options)
-    return hs.simulate(plan, data, progress=False).raise_if_failed().results["server"]
+    return simulate_with_policy(plan, data, node).raise_if_failed().results["server"]
 
 
 def ask_nodes(query, frame=COHORT, **options):

@@ -8,6 +8,7 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis
 from hansa.analytics.table import Table
+from tests.analytics.node_settings import simulate_with_policy
 
 pd = pytest.importorskip("pandas")
 
@@ -45,10 +46,10 @@ def load(frame, folder, options=""):
     return hs.data.load(f"csv:{file}?party=hospital&missing=keep&target=label{options}")
 
 
-def ask(query, data, secure=False):
+def ask(query, data, secure=False, node=None):
     protocol = Analysis(query=query, min_rows=5 if secure else 1)
     plan = hs.Plan(protocol, aggregation=SECURE if secure else hs.mean())
-    return hs.simulate(plan, data).raise_if_failed().results["server"]
+    return simulate_with_policy(plan, data, node).raise_if_failed().results["server"]
 
 
 def open_table(frame):

@@ -7,6 +7,7 @@ import pytest
 from hansa.analytics import Balance
 from hansa.errors import ConfigError, RunError
 from tests.analytics.cohorts import COHORT, ask, ask_nodes, assert_same, make_cohort
+from tests.analytics.node_settings import PER_SITE_OUTPUT
 
 
 def compute_difference(values, treated, weights):
@@ -24,7 +25,7 @@ def test_differences_and_arms_equal_pandas(weights, secure):
     query = Balance(
         "stage", ("age", "bmi", "arm", "female", "site"), outcome="died", factors=("female",), weights=weights
     )
-    answer = ask(query, frame, secure=secure)
+    answer = ask(query, frame, secure=secure, node=PER_SITE_OUTPUT)
 
     covariates = frame[["age", "bmi"]] - [1e9, 0]
     for name in ("arm", "female", "site"):

@@ -9,6 +9,7 @@ from scipy import special, stats
 from hansa.analytics import Regression
 from hansa.analytics.inference.contrasts import parse_contrast
 from hansa.errors import ConfigError, RunError
+from tests.analytics.node_settings import TRUSTED
 from tests.analytics.pooled import ask, assert_equals_fit, fit_glm, load, make_cohort
 
 pytest.importorskip("formulaic")
@@ -129,7 +130,10 @@ OUTCOMES = {
 def test_firth_is_finite_under_separation_and_counts_weights_as_rows(tmp_path, outcome, terms):
     cohort = COHORT.assign(died=OUTCOMES[outcome], copies=3 * COHORT.copies).head(200)
     query = Regression(formula=f"died ~ {terms}", family="logistic", firth=True)
-    answer = ask(query, load(cohort, tmp_path, "&weight=copies"), secure=outcome != "no events")
+
+    # A new node hides the lines of a level without events, because they would tell the outcome of all its people.
+    node = TRUSTED if outcome == "quasi-complete separation" else None
+    answer = ask(query, load(cohort, tmp_path, "&weight=copies"), secure=outcome != "no events", node=node)
 
     y, x = patsy.dmatrices(f"died ~ {terms}", cohort.loc[cohort.index.repeat(cohort.copies)])
     beta, errors = fit_firth(np.asarray(x), np.ravel(y))

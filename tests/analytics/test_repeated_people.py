@@ -5,6 +5,8 @@ import pandas as pd
 import pytest
 
 from hansa.analytics import Contingency, Correlation, GroupComparison, Performance, TableOne
+from hansa.errors import HansaError
+from tests.analytics.node_settings import TRUSTED
 from tests.analytics.simulation import ask
 
 
@@ -72,5 +74,13 @@ def test_the_only_patient_with_several_rows_is_not_singled_out():
 @pytest.mark.parametrize("min_rows", [2, 5])
 def test_cells_of_flags_count_people(query, column, line, min_rows):
     rows = make_visits().assign(risk=lambda rows: 0.1 + 0.4 * rows.arm)
-    answer = ask(query, rows, person="mrn", secure=True, min_rows=min_rows)
+
+    node = None
+    if isinstance(query, GroupComparison) and min_rows > 2:
+        # A new node refuses the comparison, whereas a trusted one hides the group's mean.
+        with pytest.raises(HansaError, match="'bleed within a group of arm' has the same value in all but fewer"):
+            ask(query, rows, person="mrn", secure=True, min_rows=min_rows)
+        node = TRUSTED
+
+    answer = ask(query, rows, person="mrn", secure=True, min_rows=min_rows, node=node)
     assert np.isnan(answer[column][line]) == (min_rows > 2)

@@ -9,6 +9,7 @@ from scipy import stats
 
 from hansa.analytics import TableOne
 from hansa.errors import ConfigError, HansaError
+from tests.analytics.node_settings import PER_SITE_OUTPUT
 from tests.analytics.simulation import ask
 
 pd = pytest.importorskip("pandas")
@@ -103,7 +104,8 @@ def make_query(by, **settings):
 @pytest.mark.parametrize("secure", [False, True])
 def test_table_equals_pandas(seed, by, secure):
     rows = make_rows(seed)
-    assert_equals_pandas(ask(make_query(by), rows, secure=secure), rows, by)
+    node = PER_SITE_OUTPUT if by == "site" else None
+    assert_equals_pandas(ask(make_query(by), rows, secure=secure, node=node), rows, by)
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, Cox
 from tests.analytics.cohorts import split_by_site
+from tests.analytics.node_settings import TRUSTED, simulate_with_policy
 from tests.analytics.r_oracle import run_r
 
 pytestmark = pytest.mark.slow
@@ -75,12 +76,12 @@ class Case:
         terms = FORMULAS[self.data] + (f" + strata({', '.join(self.strata)})" if self.strata else "")
         return f"coxph(Surv(entry, time, event) ~ {terms}, tables${self.data}, {self.arguments}, eps = 1e-11)"
 
-    def ask(self, oracle, **settings):
+    def ask(self, oracle, *, node=None, **settings):
         columns = {"entry": "entry", "time": "time", "event": "event", "strata": self.strata}
         query = Cox(formula=FORMULAS[self.data], **columns, **self.settings, **settings)
         plan = hs.Plan(Analysis(query=query), aggregation=hs.secure_sum())
         data = hs.data.load(split_by_site(pd.DataFrame(oracle["tables"][self.data])), person="id")
-        return hs.simulate(plan, data, progress=False).raise_if_failed().results["server"]
+        return simulate_with_policy(plan, data, node).raise_if_failed().results["server"]
 
 
 WEIGHTED = ("id = id, weights = w, robust = TRUE", {"weights": "w", "robust": True})
@@ -124,7 +125,9 @@ def assert_equals_r(answer, expected):
 
 @pytest.mark.parametrize("name", CASES)
 def test_model_equals_r(oracle, name):
-    answer = CASES[name].ask(oracle)
+    # A new node rounds the errors if the plan chooses the clusters.
+    node = TRUSTED if "cluster" in CASES[name].settings else None
+    answer = CASES[name].ask(oracle, node=node)
     assert_equals_r(answer, oracle[name])
     if name.endswith("by site"):
         assert answer.notes["concordance"] == pytest.approx(oracle[name]["concordance"])
@@ -134,12 +137,6 @@ def test_model_equals_r(oracle, name):
 def test_robust_test_of_proportional_hazards_equals_r(oracle, place):
     table = CASES[f"cgd with weights {place}"].ask(oracle).tables["proportional hazards"]
     assert table.columns["robust_chi_squared"] == pytest.approx(oracle["robust"][place], rel=1e-5)
-
-
-@pytest.mark.parametrize("name", ["veteran", "cgd", "pbcseq"])
-def test_new_nodes_answer_a_model_by_site_exactly(oracle, name):
-    name += " by site"
-    assert_equals_r(CASES[name].ask(oracle), oracle[name])
 
 
 def test_new_nodes_round_a_model_whose_clusters_the_plan_chooses(oracle):
@@ -155,7 +152,7 @@ def test_new_nodes_round_a_model_whose_clusters_the_plan_chooses(oracle):
 @pytest.mark.parametrize("name", ["veteran pooled", "pbcseq pooled"])
 def test_daily_grid_is_exact_unless_the_answer_says_that_it_was_merged(oracle, name):
     expected = oracle[name]
-    assert_equals_r(CASES[name].ask(oracle, grid=tuple(range(5300))), expected)
+    assert_equals_r(CASES[name].ask(oracle, grid=tuple(range(5300)), node=TRUSTED), expected)
 
     merged = CASES[name].ask(oracle, grid=tuple(range(5300)))
     assert "grid was merged" in str(merged)

@@ -7,6 +7,7 @@ import pandas as pd
 
 import hansa as hs
 from hansa.analytics import Analysis
+from tests.analytics.node_settings import simulate_with_policy
 from tests.generated.disclosure.hospitals import POLICY, SITES, simulate_at_nodes
 
 SECURE = hs.clip(1.0) | hs.secure_sum()
@@ -49,8 +50,8 @@ def make_plan(query, *, secure=False, min_rows=1, **study):
     return hs.Plan(Analysis(query=query, min_rows=min_rows), aggregation=SECURE if secure else hs.mean(), **study)
 
 
-def ask(query, frame=PATIENTS, *, options=None, **settings):
-    run = hs.simulate(make_plan(query, **settings), load(frame, **options or {}), progress=False)
+def ask(query, frame=PATIENTS, *, options=None, node=None, **settings):
+    run = simulate_with_policy(make_plan(query, **settings), load(frame, **options or {}), node)
     return run.raise_if_failed().results["server"]
 
 

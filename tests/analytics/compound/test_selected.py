@@ -25,6 +25,7 @@ from hansa.errors import ConfigError, DataError, PolicyRefused
 from hansa.plan.queries import list_query_criteria
 from hansa.presentation.accounting import AbsentLabel, Exclusion
 from tests.analytics.compound.cohort import PATIENTS, ask, ask_nodes, load, make_plan
+from tests.analytics.node_settings import PER_SITE_OUTPUT
 from tests.analytics.r_oracle import run_r
 from tests.generated.disclosure.hospitals import POLICY, change_rules
 
@@ -57,7 +58,7 @@ def test_models_equal_those_of_r_with_subset():
         "trimmed": Regression(("age",), "pressure", where="risk BETWEEN 0.3 AND 0.6"),
     }
     study = Study(analyses, variables={"risk": ModelVariable("plain")})
-    tables = ask(study, variables={"dosed": "dose > 3"}).tables
+    tables = ask(study, variables={"dosed": "dose > 3"}, node=PER_SITE_OUTPUT).tables
 
     expected = run_r(
         """

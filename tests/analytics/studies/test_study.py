@@ -30,6 +30,7 @@ from hansa.errors import ConfigError, HansaError, MessageRefused, PolicyRefused
 from hansa.simulation import Crash, FaultPlan
 from hansa.testing import laws
 from tests.analytics.compound.cohort import PATIENTS, POLICY, SITES, ask, ask_nodes, load, make_plan
+from tests.analytics.node_settings import PER_SITE_OUTPUT
 from tests.generated.disclosure.hospitals import change_rules
 
 ANALYSES = {
@@ -250,7 +251,7 @@ def test_a_remark_says_where_propensity_weights_leave_the_errors_invalid():
         "mixed": MixedModel(formula="pressure ~ treated", weights="ipw"),
         "tables": PerSite(TableOne(("age",), by="treated", weights="ipw")),
     }
-    answer = ask(Study(analyses, variables={"ipw": ModelVariable("propensity", "ate")}))
+    answer = ask(Study(analyses, variables={"ipw": ModelVariable("propensity", "ate")}), node=PER_SITE_OUTPUT)
 
     warned = [name for name, table in answer.tables.items() if "not valid" in " ".join(table.sentences)]
     assert warned == ["mixed", "tables"]

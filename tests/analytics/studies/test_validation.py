@@ -6,6 +6,7 @@ import pytest
 from hansa.analytics import Regression, Validation
 from hansa.errors import ConfigError
 from tests.analytics.compound.cohort import PATIENTS, PER_SITE_POLICY, SITES, ask, ask_nodes
+from tests.analytics.node_settings import PER_SITE_OUTPUT
 
 MODEL = Regression(formula="ill ~ age + dose + treated", family="logistic")
 FEATURES = ["age", "dose", "treated"]
@@ -29,7 +30,8 @@ def test_folds_equal_scikit_learn(settings, prefix, column):
     from sklearn.linear_model import LogisticRegression
     from sklearn.metrics import brier_score_loss, roc_auc_score
 
-    answer = ask(Validation(MODEL, **settings), cohort={"adults": "age >= 45"})
+    node = PER_SITE_OUTPUT if prefix == "site" else None
+    answer = ask(Validation(MODEL, **settings), cohort={"adults": "age >= 45"}, node=node)
 
     numbered = PATIENTS.assign(line=PATIENTS.groupby("hospital").cumcount() % 3)
     rows = numbered[numbered.age >= 45].dropna()
@@ -49,7 +51,7 @@ def test_folds_equal_scikit_learn(settings, prefix, column):
 def test_linear_model_equals_scikit_learn():
     from sklearn.linear_model import LinearRegression
 
-    answer = ask(Validation(Regression(tuple(FEATURES), target="pressure"), by="site"))
+    answer = ask(Validation(Regression(tuple(FEATURES), target="pressure"), by="site"), node=PER_SITE_OUTPUT)
 
     rows = PATIENTS.dropna()
     errors = rows.pressure - predict_out_of_fold(LinearRegression(), rows, "pressure", rows.hospital)
@@ -71,7 +73,7 @@ def test_a_person_stays_in_one_fold_and_the_seed_changes_the_folds():
 @pytest.mark.slow
 def test_a_fold_whose_fit_fails_is_left_out_with_a_remark():
     frame = PATIENTS.assign(ill=np.where(PATIENTS.hospital == SITES[0], PATIENTS.ill, 0))
-    answer = ask(Validation(MODEL, by="site"), frame)
+    answer = ask(Validation(MODEL, by="site"), frame, node=PER_SITE_OUTPUT)
 
     assert np.isnan(answer["rows"][f"site={SITES[0]}"])
     assert answer["rows"][ALL] == len(frame[frame.hospital != SITES[0]].dropna())
