@@ -238,7 +238,7 @@ def test_folding_protocols_work_and_need_linear_layers(bases: Path, tmp_path: Pa
     import transformers
 
     data = hs.data.arrays(CLASSES.x, CLASSES.y).partition(hs.data.IID(), parties=2)
-    lora_learner = make_learner(bases / "bert", classes=3, folds=True)
+    lora_learner = make_learner(bases / "bert", classes=3, exchange_base_weights=True)
     base: Any = transformers.BertModel.from_pretrained(bases / "bert")
     for protocol in (hs.FedExLoRA(rounds=1, cohort=2), hs.FLoRA(rounds=1, cohort=2, ranks={"client-0": 1})):
         run = laws.runs_over_a_network(hs.Plan(protocol, lora_learner, hs.powersgd(4) | hs.mean()), data)

@@ -14,7 +14,7 @@ METRICS = ("recall", "precision", "f1", "balanced_accuracy")
 def train(aggregation):
     rng = np.random.default_rng(0)
     tables = {}
-    for site, prevalence in {"north": 0.5, "south": 0.5, "west": 0.02}.items():
+    for site, prevalence in {"north": 0.5, "south": 0.5, "west": 0.03}.items():
         ill = (np.arange(200) < 200 * prevalence).astype(int)
         tables[site] = pd.DataFrame({"ill": ill, "marker": rng.normal(1.5 * ill)})
 

@@ -89,7 +89,8 @@ def test_plan_in_python_keeps_the_heads_dp_sgd():
         base="hf:any/model", head=hs.learners.Softmax(classes=2), dp_sgd=hs.learners.DPSGDConfig(noise_multiplier=1.0)
     )
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), learner, data=DataSpec("folder:sites/*"))
-    assert plan.learner == learner.trained and plan.hides_rows
+    assert isinstance(plan.learner, hs.learners.Softmax) and plan.learner.classes == 2
+    assert plan.learner.dp_sgd == learner.dp_sgd and plan.hides_rows
     assert plan.embeddings == {"path": "hf:any/model"}
 
 

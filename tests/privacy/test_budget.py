@@ -337,7 +337,7 @@ def test_control_variate_does_not_leak_cohort_size() -> None:
 
 @pytest.mark.slow
 def test_budgeted_protocol_passes_conformance_checks() -> None:
-    run_plan, four = plan(PrivacyBudget(8.0), rounds=2, cohort=4), regression((8,) * 4, features=5)
+    run_plan, four = plan(PrivacyBudget(8.0, unit="client"), rounds=2, cohort=4), regression((8,) * 4, features=5)
     roles = run_plan.protocol.roles(run_plan.learner, run_plan.aggregation)
     received = {name: set(role.receives) - {Excused, Withdraw} for name, role in roles.items()}
     laws.survives_state_loss(run_plan, four)

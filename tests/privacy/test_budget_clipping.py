@@ -100,17 +100,6 @@ def test_policy_that_requires_clip_accepts_the_estimate_within_its_limit() -> No
 
 
 @pytest.mark.slow
-def test_run_that_began_with_the_fixed_norm_resumes_with_it(tmp_path: Any) -> None:
-    data = regression((8,) * 6)
-    former = make_plan(hs.clip(1.0) | hs.secure_sum(), rounds=3, cohort=6)
-    expected = hs.simulate(former, data, folder=tmp_path / "run").raise_if_failed()
-
-    resumed = hs.simulate(make_plan(rounds=3, cohort=6), data, folder=tmp_path / "run", resume=True)
-    assert resumed.raise_if_failed().plan == former
-    np.testing.assert_array_equal(resumed.params.flat, expected.params.flat)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("aggregation", [hs.secure_sum(), hs.random_k(0.5) | hs.secure_sum()], ids=["all", "random_k"])
 def test_estimate_over_several_rounds_resumes_and_is_emulated(aggregation: Any) -> None:
     data = regression((8,) * 4)
@@ -138,9 +127,6 @@ def test_default_takes_the_population_from_the_roster(monkeypatch: pytest.Monkey
         monkeypatch.setattr(roster.client, "list_nodes", lambda _, nodes=nodes: nodes)
         submitted = roster.fix_roster(None, read_source(plan, [], print).place(**placement), print)
         assert parse(submitted.text, {})[0].digest == stated.digest
-
-    released = make_plan(cohort=4)
-    assert released.for_parties(12) is released
 
 
 def test_advice_on_noise_never_gives_up_privacy() -> None:

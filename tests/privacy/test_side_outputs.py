@@ -40,6 +40,7 @@ SETTINGS = {
     "noise_multiplier": 1.0, "epsilon": 2.0, "correlation": BLT(1), "byzantine": 1, "radius": 1.0, "fraction": 0.5,
     "trusted": "client-1", "rule": registry.find("stages", "trimmed_mean")(1), "groups": 3, "clip_norm": 1.0,
     "columns": ("a", "b"), "column": "a", "edges": (0.0,), "min_group_size": 5, "clusters": 2, "low": (-3.0, -3.0), "high": (3.0, 3.0),
+    "n_components": 2, "min_count": 5,
 }  # fmt: skip
 """A value for each setting that a registered stage or query requires."""
 

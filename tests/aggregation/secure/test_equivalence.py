@@ -185,7 +185,8 @@ def test_model_and_metrics_match_plain_mean(monkeypatch, name, learner, secure, 
     means, unproject = [], Pipeline._unproject
 
     def record(self, mean, *rest):
-        means.append((mean.delta.copy(), mean.weight / mean.count))
+        if getattr(self.parts[0], "clip_norm", None) == 2.0:  # the secure sum of the metrics has a pipeline too
+            means.append((mean.delta.copy(), mean.weight / mean.count))
         return unproject(self, mean, *rest)
 
     monkeypatch.setattr(Pipeline, "_unproject", record)
@@ -218,7 +219,8 @@ def test_model_and_metrics_match_plain_mean(monkeypatch, name, learner, secure, 
 @pytest.mark.parametrize("scale", [1e-8, 3e5, 1e15])
 def test_loss_of_any_magnitude_is_exact(secure, scale):
     protocol, learner, data = hs.FedAvg(rounds=1, cohort=3), hs.learners.Linear(), make_data(scale=scale)
-    ends = hs.mean("uniform"), getattr(hs, secure)()
+    weights = "examples" if secure == "secure_sum" else "uniform"  # the default of each secure sum
+    ends = hs.mean(weights), getattr(hs, secure)()
     plain, run = (simulate(protocol, learner, hs.clip(scale) | end, data) for end in ends)
     assert run.metrics["train_loss"] == pytest.approx(plain.metrics["train_loss"], rel=1e-7, abs=0)
 

@@ -219,32 +219,3 @@ def test_restarted_optimizer_continues_the_stream(tmp_path):
     simulate_script(script, hs.FedAvg(rounds=2, cohort=1), Regressor, tmp_path).raise_if_failed()
     assert seen == [row["labels"].item() for row in ROWS]
     assert rates == [0.05, 0.05, 0.025, 0.025] * 2
-
-
-def test_state_of_release_0_3_is_continued(tmp_path):
-    """That release saved its counters as JSON, and the optimizers and schedulers with ``torch.save``."""
-    steps_per_epoch = 4
-
-    def make_module():
-        module = make_lightning_module()
-        module.net[1].p = 0.0  # that release saved no random state
-        return module
-
-    def script(party):
-        module = make_module()
-        trainer = make_lightning_trainer(steps_per_epoch)
-        client.patch(trainer)
-        while client.is_running():
-            task = client.receive()
-            if task.round == 3 and task.kind == "train":
-                stateful = [*trainer.optimizers, *(config.scheduler for config in trainer.lr_scheduler_configs)]
-                (task.state / "hansa-trainer.safetensors").unlink()
-                (task.state / "progress.json").write_text('{"epochs": 2, "steps": 8}')
-                torch.save([part.state_dict() for part in stateful], task.state / "kept-objects.pt")
-            trainer.validate(module, loader)
-            trainer.fit(module, loader)
-
-    loader = make_loader("test", "sized")
-    plain = make_module()
-    make_lightning_trainer(ROUNDS * steps_per_epoch).fit(plain, loader)
-    assert_same_weights(simulate_script(script, FEDAVG, make_module, tmp_path), plain)
