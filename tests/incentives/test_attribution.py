@@ -81,7 +81,7 @@ def test_credits_survive_resume_and_restart(method: Method) -> None:
 def test_deployed_credits_match_simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     deployed: dict[int, Any] = {}
 
-    async def completed(caller: Any, request: Any, reports: Any) -> str:
+    async def completed(caller: Any, request: Any, uploads: Any, reports: Any) -> str:
         run: str = (await caller.ask(request, api.Submitted)).run
         async for event in caller.events(run):
             if event.progress is not None:

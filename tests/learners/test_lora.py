@@ -261,7 +261,7 @@ def test_folding_protocols_work_and_need_linear_layers(bases: Path, tmp_path: Pa
     )
     transformers.GPT2LMHeadModel(config).save_pretrained(tmp_path)
     with pytest.raises(ConfigError, match="has a Conv1D at"):
-        make_learner(tmp_path, folds=True).init(KEY, NEXT)
+        make_learner(tmp_path, exchange_base_weights=True).init(KEY, NEXT)
 
 
 @pytest.mark.slow

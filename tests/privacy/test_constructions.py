@@ -199,7 +199,8 @@ def test_rdp_only_epsilon_bounds_the_formula_of_agarwal_et_al(multiplier, steps,
 @pytest.mark.slow
 def test_published_only_calibrates_budget_with_the_rdp_bound():
     default, published = (
-        fedavg(privacy=hs.privacy.PrivacyBudget(3.0), published_constructions_only=flag) for flag in (False, True)
+        fedavg(privacy=hs.privacy.PrivacyBudget(3.0, unit="client"), published_constructions_only=flag)
+        for flag in (False, True)
     )
     assert c.DISCRETE_ACCOUNTING in default.constructions and not unpublished(published)
     assert 1.03 < published.aggregation.codec.noise_multiplier / default.aggregation.codec.noise_multiplier < 1.15

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, final
 import msgspec
 import numpy as np
 
+from hansa.config.checkpoints import locate
 from hansa.config.schema import type_name
 from hansa.core.assessment import OwnComparison
 from hansa.core.disclosure import OutputChecker
@@ -57,6 +58,7 @@ from hansa.deployment.worker.data.binding import REQUEST
 from hansa.deployment.worker.inline import InlineWorker, InlineWorkers
 from hansa.errors import ConfigError, RunError
 from hansa.plan import Plan
+from hansa.plan.plan import pin_checkpoints
 from hansa.simulation.parties import resolve_for_data
 
 TIMEOUT: Final = 60.0
@@ -64,12 +66,14 @@ TIMEOUT: Final = 60.0
 _DATA: Final = "data"
 _LOCAL: Final = Address("127.0.0.1", 0)
 _ALL: Final = ("*",)
+_ALL_MODELS: Final = ("hf:*", "sha256:*")
 _PERMISSIVE_POLICY: Final = Policy(
     protocols=_ALL,
     learners=_ALL,
     submitters=_ALL,
     data=_ALL,
     allowed_imports=_ALL,
+    allowed_models=_ALL_MODELS,
     aggregators=_ALL,
     min_parties=1,
     min_rows=1,
@@ -121,9 +125,10 @@ def run(
         RunError: the run did not complete.
         TimeoutError: the run took longer than :data:`TIMEOUT` seconds.
     """
-    plan = resolve_for_data(plan, data)
+    # A hub accepts a pretrained model only with its digest, which `hansa submit` would add.
+    plan = resolve_for_data(pin_checkpoints(plan), data)
     if earlier is not None:
-        earlier = resolve_for_data(earlier, data)
+        earlier = resolve_for_data(pin_checkpoints(earlier), data)
 
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     role_data = data if isinstance(data, Mapping) else {name: data for name, role in roles.items() if role.owns_data}
@@ -139,6 +144,7 @@ def run(
         server = next(iter(machines))
     placements = _place_roles(roles, role_data, machines, server)
     exchanges = asked or {}
+    uploads = {digest: locate(name, digest) for each in plans for name, digest in each.checkpoints.items()}
 
     policy = _PERMISSIVE_POLICY
     if checker is not None:
@@ -150,13 +156,13 @@ def run(
         async with asyncio.timeout(TIMEOUT), _federation(role_data, machines, folder, policy) as (hub, nodes, caller):
             request = api.Submit(plan.to_toml(), data=_DATA, server=server, roles=placements)
             if earlier is not None:
-                await _submit_and_wait(caller, msgspec.structs.replace(request, plan=earlier.to_toml()))
+                await _submit_and_wait(caller, msgspec.structs.replace(request, plan=earlier.to_toml()), uploads)
 
             # The requests wait for the run to start, so they are scheduled before it is submitted.
             answering = asyncio.gather(
                 *(_send_owner_requests(nodes, party, requests, kind) for party, (requests, kind) in exchanges.items())
             )
-            run_name = await _submit_and_wait(caller, request, reports)
+            run_name = await _submit_and_wait(caller, request, uploads, reports)
             results = _collect_results(run_name, hub, nodes, kinds)
             responses = await answering
             return results | dict(zip(exchanges, responses, strict=True))
@@ -216,9 +222,11 @@ def _place_roles(
     return placements
 
 
-async def _submit_and_wait(caller: Caller, request: api.Submit, reports: list[Progress] | None = None) -> str:
-    """Submit a plan, collect its rounds' reports until the run ends, and return the run's name."""
-    run = (await caller.ask(request, api.Submitted)).run
+async def _submit_and_wait(
+    caller: Caller, request: api.Submit, uploads: Mapping[str, Path], reports: list[Progress] | None = None
+) -> str:
+    """Submit a plan with its checkpoints, collect its rounds' reports until the run ends, and return the run's name."""
+    run = (await caller.submit(request, uploads)).run
     async for event in caller.events(run):  # the stream ends with the run
         if reports is not None and event.progress is not None:
             reports.append(decode_progress(event.progress))
@@ -254,7 +262,7 @@ async def _federation(
 ) -> AsyncIterator[tuple[Hub, list[Node], Caller]]:
     """Yield a running hub, one connected node per data-owning party, and an operator client."""
     bindings = {_DATA: Binding("memory:")}
-    settings = HubSettings(data=bindings, policy=HubPolicy(_ALL))
+    settings = HubSettings(data=bindings, policy=HubPolicy(_ALL, allowed_models=_ALL_MODELS))
     now = time.time()
     create(folder / "hub", "loopback", "operator", settings, now)
 

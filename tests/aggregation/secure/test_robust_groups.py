@@ -83,7 +83,7 @@ def test_byzantine_client_corrupts_only_its_group() -> None:
     honest = np.delete(group_means(), group_of("client-3"), axis=0)
     result, undefended = (
         model_step(learner=ByzantineLearner()),
-        model_step(hs.clip(1.0) | hs.secure_sum(), ByzantineLearner()),
+        model_step(hs.clip(1.0) | hs.secure_sum(weights="uniform"), ByzantineLearner()),  # as in the groups
     )
     assert (honest.min(axis=0) - 1e-7 <= result).all() and (result <= honest.max(axis=0) + 1e-7).all()
     assert not (undefended <= honest.max(axis=0)).all()

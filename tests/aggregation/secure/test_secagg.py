@@ -22,6 +22,7 @@ from hansa.aggregation.secure.messages import (
     Keys,
     Masked,
     Opened,
+    RenewKeys,
     Shares,
     Survivors,
     Witnessed,
@@ -397,7 +398,11 @@ def same_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("same_secrets")
-def test_restarted_worker_resends_identical_frames(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_session", [False, True], ids=["five phases", "session keys"])
+def test_restarted_worker_resends_identical_frames(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_session: bool
+) -> None:
+    monkeypatch.setattr("hansa.deployment.worker.party.DeployedParty.keeps_session_keys", has_session)
     baseline = run_on_workers(tmp_path / "calm")
     assert not baseline.failures and len(baseline.sent_counts) == len(baseline.sent) > 20
     for party, participant in baseline.parties.items():
@@ -405,7 +410,14 @@ def test_restarted_worker_resends_identical_frames(tmp_path: Path) -> None:
             if isinstance(report, Sent):
                 killed = run_on_workers(tmp_path / f"{party}-{number}", (party, number))
                 assert killed.killed == 1 and not killed.troubles and not killed.failures
-                assert killed.sent_counts == baseline.sent_counts
+
+                # A client that crashes between two sums loses its session keys, so the later sum has new masks.
+                is_renewed = any(message.tag == RenewKeys.tag for message in killed.sent)
+                if is_renewed:
+                    assert has_session and party != "server" and set(killed.sent_counts.values()) == {1}
+                else:
+                    assert killed.sent_counts == baseline.sent_counts
+
                 result, expected = killed.results["server"], baseline.results["server"]
                 assert result is not None and expected is not None
                 np.testing.assert_array_equal(result.flat, expected.flat)

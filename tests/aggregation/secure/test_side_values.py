@@ -25,6 +25,12 @@ def test_wide_sum_is_exact_even_if_all_random_carries_agree(parties):
     np.testing.assert_allclose(decode_wide(total), [math.fsum(column) for column in values.T], rtol=1e-14)
 
 
+def test_wide_sum_holds_the_largest_values_times_the_largest_weights():
+    values = 2.0**31 * np.array([[8e40, -8e40, 1e-15]] * 100)
+    total = sum(encode_wide(row, len(values), bytes(32)) for row in values)
+    np.testing.assert_allclose(decode_wide(total), values.sum(axis=0), rtol=1e-14)
+
+
 def test_limb_sums_do_not_show_whether_a_value_crossed_a_limb():
     def sum_high_limb(values, trial):
         seeds = (bytes([trial, number]) * 16 for number in range(3))

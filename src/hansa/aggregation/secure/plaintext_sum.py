@@ -110,7 +110,7 @@ class PlaintextRound:
 
         side_words = sum_side_values(
             sides=[message.side_values for message in messages],
-            weights=[message.weight for message in messages],
+            weights=[message.weight * self.stage.side_scale for message in messages],
             is_loss_absent=any(message.is_loss_absent for message in messages),
         )
         return EncodedInput(np.concatenate([header, side_words]), codes)

@@ -326,6 +326,11 @@ class SecureSum(SecureSumBase[S]):
         return _MAX_ALGORITHM_WEIGHT if self._has_uncapped_weights else self.max_weight
 
     @property
+    def side_scale(self) -> float:
+        # Uncapped weights are far below the cap, so dividing by it would cost a small loss most of its digits.
+        return _MAX_ALGORITHM_WEIGHT if self._has_uncapped_weights else 1.0
+
+    @property
     def code_bits(self) -> int:
         return WORD_BITS if self._has_uncapped_weights else self.bits
 

@@ -205,6 +205,11 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
         return self.max_weight
 
     @property
+    def side_scale(self) -> float:
+        """The factor by which a client's weight, which is at most 1, is multiplied for its scalars and running statistics."""
+        return 1.0
+
+    @property
     def code_bits(self) -> int:
         """The bit width in which each coordinate is summed."""
         return self.bits
@@ -418,7 +423,7 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
         encoding = FixedPoint(self.code_bits, parties)
         codes = encode_update(update.delta, weight / value.bound, n_statistics, encoding, rounding)
 
-        side_words = encode_side_values(update, weight, scalars, layout, parties, rounding)
+        side_words = encode_side_values(update, weight * self.side_scale, scalars, layout, parties, rounding)
         header = np.array([1, encode_weight(weight, parties)], np.int64).astype("<u8")
         return EncodedInput(np.concatenate([header, side_words]), codes)
 
@@ -458,7 +463,7 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
             )
 
         # No clip norm bounds the running statistics, so they were summed among the side values.
-        scalars, statistics = decode_side_values(totals.side_words, weight, steps.scalars)
+        scalars, statistics = decode_side_values(totals.side_words, weight * self.side_scale, steps.scalars)
         delta[locate_statistics(steps.layout)] = statistics
 
         try:

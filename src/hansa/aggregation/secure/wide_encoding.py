@@ -5,6 +5,9 @@ limbs of 24 bits, each in a 64-bit word that is summed modulo 2^64:
 
     x = 2^-80 sum_j d_j 2^(24 j)
 
+The last limb takes all that is left, so x may also be such a value times a weight. The weights of one sum must add up to
+less than 2^38, or that limb could overflow.
+
 The sums of the individual limbs would reveal more than the sum of the values, for example how many clients have a loss
 above 2^16. So each client adds r_j 2^24 to limb j and subtracts r_j from limb j + 1, which leaves x unchanged. With n
 summands, r_j is uniform in an interval of at least 2^38 / n integers. Two sets of values with the same sum then give
@@ -30,7 +33,8 @@ def split_limbs(values: Array) -> Array:
     """Return the limbs d_j of ``values``, as ``int64`` of shape (values.size, LIMBS)."""
     column = values.astype(np.float64).reshape(-1, 1)
     shifted = np.trunc(np.ldexp(column, _FRACTION_BITS - _LIMB_BITS * np.arange(LIMBS, dtype=np.int32)))
-    limbs: Array = np.fmod(shifted, 2.0**_LIMB_BITS).astype(np.int64)
+    shifted[:, :-1] = np.fmod(shifted[:, :-1], 2.0**_LIMB_BITS)
+    limbs: Array = shifted.astype(np.int64)
     return limbs
 
 
@@ -42,7 +46,7 @@ def encode_wide(values: Array, parties: int, seed: bytes) -> Array:
     [4e+30, -0.25]
 
     Args:
-        values: finite, with magnitudes below :data:`MAX_MAGNITUDE`.
+        values: finite, with magnitudes below :data:`MAX_MAGNITUDE` times their weight.
         parties: the maximum number of summands.
         seed: a secret 32-byte seed, used for this vector only.
     """
