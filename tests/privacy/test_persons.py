@@ -14,7 +14,7 @@ from hansa.core.rng import Key
 from hansa.deployment.guard.policy import Policy, check_privacy
 from hansa.deployment.guard.policy.budget_checks import require_bounded_persons
 from hansa.deployment.wire.plan_summary import summary_of
-from hansa.errors import PolicyRefused
+from hansa.errors import ConfigError, PolicyRefused
 from hansa.privacy.dp_sgd import DPSGDConfig, PrivateSteps
 from hansa.privacy.statement import statement
 
@@ -121,8 +121,20 @@ def test_repeated_visits_change_neither_private_trees_nor_the_epsilon_of_dp_sgd(
     models = [hs.simulate(hs.Plan(protocol, learner), table).params for table in tables]
     np.testing.assert_allclose(*(learner.predict(model, np.array([[5.0], [95.0]])) for model in models), atol=1e-4)
 
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), hs.learners.Softmax(dp_sgd=DPSGDConfig(3.0)))
+    private = hs.learners.Softmax(dp_sgd=DPSGDConfig(3.0))
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), private, preparation={"missing": "error"})
     assert [hs.simulate(plan, table).provenance.sizes for table in tables] == [(99,), (99,)]
+
+
+def test_refusal_of_a_table_that_was_loaded_without_the_plans_codebook_has_a_remedy_that_works(tmp_path):
+    data = load_visits(tmp_path, [(person, person, person % 2) for person in range(1, 100)])
+    private = hs.learners.Softmax(dp_sgd=DPSGDConfig(3.0))
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), private, codebook={"dose": {"range": [0, 100]}})
+    with pytest.raises(ConfigError, match=r"pass the same codebook to hs\.data\.load"):
+        hs.simulate(plan, data)
+
+    table = hs.data.load(f"csv:{tmp_path / '99.csv'}?target=ill&person=mrn", codebook=plan.codebook)
+    assert hs.simulate(plan, table.partition(hs.data.IID(), parties=1, test=0.0)).status == "completed"
 
 
 @pytest.mark.slow

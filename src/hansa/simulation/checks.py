@@ -17,11 +17,12 @@ from hansa.data import FederatedData
 from hansa.data.forms import check_support
 from hansa.data.lazy.choice import check_lazy_data, check_plan_data
 from hansa.data.lazy.parties import LocalParties
-from hansa.errors import PlanError
+from hansa.errors import ConfigError, PlanError
 from hansa.learners.metrics import of_numbers, values
 from hansa.plan import Plan
 from hansa.plan.queries import has_queries
 from hansa.simulation.plan_data import check_query_data, complete_setup, prepare_data, require_stable_preprocessing
+from hansa.simulation.unused_settings import list_codebook_warnings
 
 
 def check(plan: Plan, data: FederatedData) -> Params:
@@ -39,7 +40,7 @@ def check(plan: Plan, data: FederatedData) -> Params:
     if isinstance(data, LocalParties):
         check_plan_data(plan, data.example)
 
-    require_stable_preprocessing(plan, data)
+    _require_stable_encoding(plan, data)
     check_support(plan, data)
     terms = plan.protocol.terms()
     _check_population(terms, len(data))
@@ -86,6 +87,17 @@ def _check_metrics(plan: Plan, data: FederatedData, params: Params) -> None:
         return not local_statistics and len(data.central_test) > 0
 
     plan.protocol.check(plan.learner, metrics, server_can_evaluate)
+
+
+def _require_stable_encoding(plan: Plan, data: FederatedData) -> None:
+    """Check the preprocessing under DP. The usual remedy is a codebook, so an error says if the plan's had no effect."""
+    try:
+        require_stable_preprocessing(plan, data)
+    except ConfigError as error:
+        unapplied = list_codebook_warnings(plan, {"": data})
+        if not unapplied:
+            raise
+        raise ConfigError(f"{error}\nHowever, {unapplied[0]}") from None
 
 
 def _check_population(terms: Terms, population: int) -> None:

@@ -83,7 +83,7 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
         )
     texts += _check_role_settings(plan)
     texts += _check_vertical_study(plan, role_data)
-    texts += _list_codebook_warnings(plan, role_data)
+    texts += list_codebook_warnings(plan, role_data)
     for data in role_data.values():
         texts += _list_study_warnings(plan, data)
         texts += review_vertical_data(plan, data)
@@ -226,7 +226,7 @@ def _list_study_warnings(plan: Plan, data: FederatedData) -> list[str]:
     return texts
 
 
-def _list_codebook_warnings(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[str]:
+def list_codebook_warnings(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[str]:
     """Warn of codebook entries that did not encode the data, as when it was loaded without the plan."""
     if not plan.codebook or only_queries(plan):
         return []
