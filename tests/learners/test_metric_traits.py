@@ -156,4 +156,4 @@ def test_the_submitter_reads_a_guess(tmp_path):
     def cell(federation):
         assert "smaller party_cost" in federation.submit(plan, "hearts", server="node-0").result().summary()
 
-    use_federation(tmp_path, cell, test=0.4, code=(f"{__name__}:cost",))
+    use_federation(tmp_path, cell, test=0.4, allowed_imports=(f"{__name__}:cost",))
