@@ -36,7 +36,7 @@ def write_tables(folder: Path) -> dict[str, dict[str, str]]:
 def use_federation(
     folder: Path, cell: Callable[[Federation], None], approval: Any = "automatic", test: float = 0.0, **policy: Any
 ) -> None:
-    policy.setdefault("code", ("sha256:*",))
+    policy.setdefault("allowed_imports", ("sha256:*",))
 
     async def in_notebook() -> None:
         fed = hs.connect(folder / "homes" / "hub")
