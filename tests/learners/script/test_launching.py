@@ -62,7 +62,7 @@ def test_run_reports_how_the_script_ended(tmp_path, code, limit, summary, logged
 def test_under_a_privacy_budget_the_script_gets_the_model_and_reports_nothing(tmp_path):
     (tmp_path / "train.py").write_text(LOOP + SAVE + "\nsys.exit(1)")
     learner = Script(program="p", initial=zeros)
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), learner, privacy=PrivacyBudget(epsilon=3))
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), learner, privacy=PrivacyBudget(epsilon=3, unit="client"))
     programs = {"p": {"command": ["python", "train.py", "{target}"], "folder": tmp_path}}
 
     run = hs.simulate(plan, hs.data.local(PARTIES), programs=programs, folder=tmp_path / "run").raise_if_failed()
