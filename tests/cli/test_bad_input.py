@@ -111,8 +111,8 @@ CASES = {
     ),
     "missing csv": (with_edit("sklearn:iris", "csv:nope.csv?target=ill"), "nope.csv"),
     "wrong column": (with_csv("?target=il&drop=site"), "did you mean 'ill'?"),
-    "text where a number is": (with_csv("?target=ill&drop=site", CSV.replace("61", "NaN")), "age"),
-    "missing value": (with_csv("?target=ill&drop=site", CSV.replace("61", "")), "age"),
+    "text where a number is": (with_csv("?target=ill&drop=site&missing=error", CSV.replace("61", "NaN")), "age"),
+    "missing value": (with_csv("?target=ill&drop=site&missing=error", CSV.replace("61", "")), "age"),
     "label out of range": (with_edit("batch_size = 10", "batch_size = 10\nclasses = 2"), "label"),
     "shape mismatch": (
         with_edit('name = "softmax"', 'name = "torch"\nmodel = "tests.cli.models:TooWide"'),

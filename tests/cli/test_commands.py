@@ -374,7 +374,7 @@ def test_help_shows_the_main_commands(capfd):
 def test_flags_choose_steps_and_details_but_keep_the_result(capfd):
     quiet, verbose, default = (ran(capfd, "simulate", str(VALID_PLAN), *flags) for flags in (["-q"], ["-v"], []))
 
-    (result,) = (line for line in default.splitlines() if "accuracy" in line)
+    (result,) = (line for line in default.splitlines() if "AUC" in line and "accuracy" in line)
     assert result in quiet and result in verbose
     assert default.startswith("Simulating") and default.splitlines()[-1].startswith("Next: hansa ")
     assert quiet.startswith("Completed") and "Next" not in quiet

@@ -73,7 +73,8 @@ def test_explain_says_whether_it_has_checked_the_export(tmp_path, capfd, monkeyp
 
 
 def test_simulate_and_explain_call_the_contributors_devices(tmp_path, capfd):
-    plan_file = str(write_plan(tmp_path, protocol=PROTOCOL))
+    # Only noise that is independent in each round is compared with the clip norm.
+    plan_file = str(write_plan(tmp_path, protocol=PROTOCOL | {"min_separation": 1}))
 
     explained = ran(capfd, "explain", plan_file, "-v")
     with pytest.raises(SystemExit):
