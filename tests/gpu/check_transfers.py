@@ -84,10 +84,11 @@ def test_several_batches_are_summed_on_the_device(backend, monkeypatch):
 
 @pytest.mark.emulated
 @pytest.mark.parametrize("model", [wide, normalized])
-def test_an_emulated_secure_sum_moves_one_model_to_the_host(model, backend):
-    aggregation = hs.clip(0.01) | hs.secure_sum()
+@pytest.mark.parametrize(("weights", "bits"), [("examples", 64), ("uniform", 32)])
+def test_an_emulated_secure_sum_moves_one_sum_to_the_host(model, weights, bits, backend):
+    aggregation = hs.clip(0.01) | hs.secure_sum(weights=weights)
     to_host, _ = count_last_round(Torch(model=model, device=DEVICE), aggregation, emulate_secure_sums=True)
-    assert to_host == pytest.approx(1, abs=0.1)
+    assert to_host == pytest.approx(bits / 32, abs=0.1)
 
 
 @pytest.mark.emulated

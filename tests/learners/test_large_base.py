@@ -92,7 +92,7 @@ def test_nothing_at_the_server_or_on_the_wire_grows_with_the_base(tmp_path, monk
         config = transformers.LlamaConfig(architectures=["LlamaForCausalLM"], **changes)
         config.save_pretrained(tmp_path / name)  # the folder has no weights, so loading the base would fail
         lora = LoRA(base=f"hf:{tmp_path / name}", rank=1, digest="ab" * 32, quantized=4)
-        plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model=lora))
+        plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model=lora), checkpoints={})  # and so would pinning it
         folder = tmp_path / f"run-{name}"
         run = hs.simulate(plan, make_data(), folder=folder, workers=1, progress=False).raise_if_failed()
         adapter = hs.read_run(folder).save_pretrained(tmp_path / f"peft-{name}") / "adapter_model.safetensors"

@@ -86,7 +86,13 @@ def test_hyperparameter_does_not_pass_to_a_namesake(build):
 @pytest.mark.parametrize("budget", [PrivacyBudget(epsilon=8.0), None])
 def test_noise_is_calibrated_anew(build, budget):
     private = hs.Plan(**PARTS, privacy=PrivacyBudget(epsilon=2.0))
-    text = hs.Plan(**PARTS).to_toml() + "\n[privacy]\nepsilon = 2.0\n"
+    text = """
+        protocol = { name = "fedavg", rounds = 4, cohort = 5 }
+        learner = { name = "softmax", optimizer = { name = "sgd", learning_rate = 0.3 }, batch_size = 7 }
+        aggregation = [{ name = "clip", clip_norm = 2.0 }, { name = "mean" }]
+        data = { source = "sklearn:iris", partition = { name = "dirichlet", alpha = 0.5 }, parties = 5 }
+        privacy = { epsilon = 2.0 }
+    """
     changes = {"privacy": None} if budget is None else {"privacy.epsilon": 8}
 
     plan, _ = build(private.with_seed(0), changes, text)

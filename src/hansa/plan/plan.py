@@ -135,6 +135,8 @@ class Plan(RecordsSettings):
         require_same_classes: whether sites that seem to code the outcome differently stop the run, or only cause a warning.
             It is true by default in a horizontal training. No node acts on it, so the digest omits it, and a file has it in its ``[deployment]`` table.
         is_resolved: whether the plan has got the defaults that depend on its parts, and so gets no others. The plan sets this.
+        written_parts: the protocol, learner, aggregation and budget before they got those defaults. The plan sets this,
+            unless it was read from a resolved text.
         adapted_parts: each part that a plan may adapt, such as an aggregation that gains noise, as it was passed
             and as it is now. The plan fills this in itself; see :meth:`get_original`.
         learned_codebook: the entries that the run's private setup has learned; None before then. The runtime sets them.
@@ -176,6 +178,7 @@ class Plan(RecordsSettings):
     purpose: str = field(default="", kw_only=True)
     require_same_classes: bool = field(default=False, kw_only=True, compare=False, repr=False)
     is_resolved: bool = field(default=False, kw_only=True, compare=False, repr=False)
+    written_parts: Mapping[str, Any] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
     adapted_parts: Mapping[str, tuple[Any, Any]] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
     learned_codebook: Mapping[str, Any] | None = field(default=None, kw_only=True, compare=False, repr=False)
     study: Study = field(default=Study(), init=False, repr=False)
@@ -226,11 +229,13 @@ class Plan(RecordsSettings):
         given = PlanDraft.from_fields(vars(self) | originals)
         if not self.is_resolved:
             filled = fill_defaults(given, get_stated_names(self) or ())
-            self._set(**vars(filled), is_resolved=True, adapted_parts={})
+            self._set(**vars(filled), is_resolved=True, written_parts=originals, adapted_parts={})
             return
 
         former_parts = self.adapted_parts
         replaced = [name for name in PARTS if name in former_parts and originals[name] is not former_parts[name][0]]
+        if self.written_parts:
+            self._set(written_parts={**self.written_parts, **{name: originals[name] for name in replaced}})
 
         # A new part may change the conditions of the defaults, so the parts that come with it get theirs too.
         if any(is_new_part(originals[name], former_parts[name]) for name in replaced):

@@ -77,7 +77,9 @@ def change_plan(plan: Plan, changes: Mapping[str, Any]) -> Plan:
         ConfigError: a path names no setting, or the result is invalid.
     """
     root = _build_tree(changes)
-    parts = {name: plan.get_original(name) for name in plan.adapted_parts}
+
+    # A change of one part can change the defaults of another, so the variant starts from the parts as they were written.
+    parts = dict(plan.written_parts) or {name: plan.get_original(name) for name in plan.adapted_parts}
 
     aggregation_node = root.children.pop("aggregation", None)
     if aggregation_node is not None:
@@ -91,7 +93,7 @@ def change_plan(plan: Plan, changes: Mapping[str, Any]) -> Plan:
         else:
             parts[name] = _change(current, _get_hint(Plan, name), node)
 
-    return replace(plan, **parts)
+    return replace(plan, **parts, is_resolved=not plan.written_parts)
 
 
 def change_simulation(settings: Simulation, changes: Mapping[str, Any]) -> Simulation:

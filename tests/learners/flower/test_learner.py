@@ -153,7 +153,7 @@ def test_client_level_dp_noises_only_trainable_arrays():
         learner = Flower(
             app=make_app(train), initial=lambda: make_model() | {"base": np.ones(2)}, roles=roles, **settings
         )
-        plan = hs.Plan(hs.FedAvg(rounds=2, cohort=3), learner, privacy=PrivacyBudget(epsilon=8))
+        plan = hs.Plan(hs.FedAvg(rounds=2, cohort=3), learner, privacy=PrivacyBudget(epsilon=8, unit="client"))
         return hs.simulate(plan, PARTIES, progress=False).raise_if_failed()
 
     run = simulate(buffers="local")
