@@ -6,7 +6,6 @@ import pytest
 
 import hansa as hs
 from bench.jobs.scale import write_table
-from hansa.core.study.study import Study
 from hansa.data.readers import limits
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import prepare_site
@@ -16,8 +15,8 @@ from tests.costs.meter import check_budget
 
 pytestmark = pytest.mark.slow
 
-STUDY = Study(target="ill", options=(("missing", "keep"), ("split_key", "auto")))
-REQUEST = DataRequest(form="float64", is_horizontal=True, handles_gaps=True, study=STUDY)
+PLAN = hs.Plan(hs.FederatedGBDT(rounds=1, reveal_histograms=True), hs.learners.BoostedTrees(), target="ill")
+REQUEST = DataRequest.of(PLAN)
 ROWS = 200_000
 
 
@@ -51,7 +50,6 @@ def test_memory_for_each_row_of_a_long_table(tmp_path, monkeypatch):
         raise Measured(trace_peak(setup.count_for_binning, *arguments)[1])
 
     monkeypatch.setattr(client, "count_for_binning", count_once)
-    plan = hs.Plan(hs.FederatedGBDT(rounds=1, reveal_histograms=True), hs.learners.BoostedTrees())
     with pytest.raises(Measured) as measured:
-        hs.simulate(plan, data, progress=False)
+        hs.simulate(PLAN, data, progress=False)
     check_budget(measured.value.args[0] / ROWS, 60)

@@ -15,17 +15,18 @@ QUIET = hs.Evaluation(every=0, parties=0)
 
 @pytest.mark.parametrize("bound", [0.01, 1000.0], ids=["clipped", "unclipped"])
 @pytest.mark.parametrize(("has_session", "budget"), [(True, 2.0), (False, 2.4)])
-def test_copies_of_an_update(bound, has_session, budget, monkeypatch):
+@pytest.mark.parametrize(("weights", "word_bytes"), [("examples", 8), ("uniform", 4)])
+def test_copies_of_an_update(bound, has_session, budget, weights, word_bytes, monkeypatch):
     """A client allocates its masked vector; the server the masked sum, the unmasked sum, the mean and the model."""
     monkeypatch.setattr("hansa.simulation.engine.party.SimulatedParty.keeps_session_keys", has_session)
     data = hs.data.arrays(np.ones((6, 2)), np.zeros(6, np.int64)).partition(hs.data.IID(), parties=PARTIES, test=0.0)
-    parameters, aggregation = 1 << 21, hs.clip(bound) | hs.secure_sum()
+    parameters, aggregation = 1 << 21, hs.clip(bound) | hs.secure_sum(weights=weights)
 
     def run(rounds):
         plan = hs.Plan(hs.FedAvg(rounds=rounds, cohort=PARTIES, evaluation=QUIET), Resting(parameters), aggregation)
         hs.simulate(plan, data, progress=False).raise_if_failed()
 
-    check_budget(measure_per_unit(run, 1, 2).copied / (4 * parameters * PARTIES), budget)
+    check_budget(measure_per_unit(run, 1, 2).copied / (word_bytes * parameters * PARTIES), budget)
 
 
 def test_copies_of_a_gradient_histogram():

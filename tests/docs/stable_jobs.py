@@ -58,6 +58,7 @@ HORIZONTAL = {
     "open-trees": {"protocol": {"name": "boosting", "rounds": 2, "reveal_histograms": True}} | OPEN,
     "bagging": {"protocol": {"name": "boosting", "rounds": 2, "bagging": True}} | OPEN,
     "fedavg": average("fedavg"),
+    "sampled": average("fedavg", cohort=2),  # a sampled cohort has no session keys
     "penalties": average("fedavg") | OPEN | {"learner": {"name": "softmax", "l2": [0.01, 0.1]}},
     "regression": average("fedavg") | {"learner": {"name": "linear"}, "target": "ferritin", "features": ["age"]},
     **{name: average(name) | OPEN for name in VARIANTS_OF_FEDAVG},

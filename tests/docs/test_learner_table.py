@@ -14,7 +14,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "train" / "models.md"
 
 def is_accepted(protocol, learner):
     try:
-        hs.Plan(protocol, learner)
+        hs.Plan(protocol, learner).for_parties(3)
     except ConfigError, PlanError:
         return False
     return True

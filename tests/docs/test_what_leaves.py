@@ -44,7 +44,15 @@ METRIC_NAMES = {*registry.BUILT_IN["metrics"], "loss", "steps", *re.findall(r"`(
 JOBS_BY_TABLE = {
     "boosted-trees": ("starter", "open-proposals", "open-trees", "bagging"),
     "private-trees": ("private-trees",),
-    "averaged-models": ("fedavg", "penalties", "regression", "two-servers", "hierarchical", *VARIANTS_OF_FEDAVG),
+    "averaged-models": (
+        "fedavg",
+        "sampled",
+        "penalties",
+        "regression",
+        "two-servers",
+        "hierarchical",
+        *VARIANTS_OF_FEDAVG,
+    ),
     "private-averaged-models": ("private-starter", "private-fedavg"),
     "scripts-drivers-and-flower-apps": ("script", "driver"),
     "gossip": ("gossip",),

@@ -91,7 +91,8 @@ def test_sends_only_prototypes_and_counts() -> None:
     run = hs.simulate(plan, split(parties=3), record=("server",)).raise_if_failed()
 
     messages = [message for _, message in run.view("server").messages]
-    assert {type(message).__name__ for message in messages} == {"ContributionWithExtras", "SiteEvaluation"}
+    kinds = {type(message).__name__ for message in messages}
+    assert kinds == {"ContributionWithExtras", "SiteEvaluation", "SiteMoments"}  # the last is for the features' scaling
     for message in messages:
         if isinstance(message, ContributionWithExtras):
             assert message.delta is not None and message.delta.shape == (0,)

@@ -99,10 +99,10 @@ def test_plugin_extends_every_registry_group_and_passes_conformance(installed: P
     for name in ("cooled", "centroids", "grid", "every_nth", "rings:300"):
         assert f'"{name}"' in result["toml"]
     patterns = [
-        r"line 10: \[protocol.half_lives\].*did you mean 'half_life'",
-        r"line 12: \[learner\] Centroids: pull must be above 0",
+        r"line 9: \[protocol.half_lives\].*did you mean 'half_life'",
+        r"line 11: \[learner\] Centroids: pull must be above 0",
         r"no stage is named 'grit'; did you mean 'grid'",
-        r"line 29: \[data.partition.offset\] expected 'int'",
+        r"line 28: \[data.partition.offset\] expected 'int'",
     ]
     for error, pattern in zip(result["mistakes"], patterns, strict=True):
         assert re.search(pattern, error), error
