@@ -26,7 +26,7 @@ from tests.fleet.federation import HELPER, SUBMITTER, federation
 from tests.fleet.phones import COHORT, PROTOCOL, Phones, report_together, simulate, write_plan
 from tests.generated.protocols.cluster import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("equal_rounding")]
 
 AGGREGATION = [
     {"name": "clip", "clip_norm": 1.0},
@@ -82,7 +82,7 @@ def without_leftover_runs(fed):
 
 
 @pytest.fixture(scope="module")
-def expected(tmp_path_factory):
+def expected(tmp_path_factory, equal_rounding):
     """The simulator's model."""
     return simulate(write_noisy_plan(tmp_path_factory.mktemp("plan"), "phones")).params.flat
 

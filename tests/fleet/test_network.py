@@ -35,7 +35,7 @@ from tests.fleet.phones import (
 )
 from tests.generated.protocols.cluster import PATIENCE, CommandFailed, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("equal_rounding")]
 
 MODEL_CODE = """
 import torch
