@@ -136,6 +136,25 @@ def test_rejects_cross_row_preprocessing(option: str, tmp_path: Path, monkeypatc
             use()
 
 
+@pytest.mark.parametrize("remedy", ["[codebook]\ndose = { range = [0, 40] }", '[preparation]\nmissing = "drop"'])
+def test_default_imputation_is_rejected_as_a_default_and_its_remedies_work(remedy: str, tmp_path: Path) -> None:
+    rows = "".join(f"{number},{number % 2},{number % 4 // 2}\n" for number in range(80))
+    (tmp_path / "t.csv").write_text("dose,ill,place\n" + rows)
+    text = (
+        '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 2\n[data]\nsource = "csv:t.csv?target=ill&party=place"\n'
+        '[learner]\nname = "softmax"\ndp_sgd = { noise_multiplier = 1.0, max_grad_norm = 1.0 }\n'
+    )
+    plan_file = tmp_path / "plan.toml"
+
+    # The table is complete, but the outcome must not depend on that, or one row with a gap would change it.
+    plan_file.write_text(text)
+    with pytest.raises(ConfigError, match=r"any gap in a numeric column .*by default.*range.*\[preparation\]"):
+        hs.simulate(hs.Plan.load(plan_file)).raise_if_failed()
+
+    plan_file.write_text(text + remedy)
+    hs.simulate(hs.Plan.load(plan_file)).raise_if_failed()
+
+
 def test_node_rejects_cross_row_preprocessing(tmp_path: Path) -> None:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), Softmax(dp_sgd=NEGLIGIBLE_NOISE))
     data = hs.data.arrays(examples().x, examples().y, standardize="party").partition(hs.data.IID(), parties=1)

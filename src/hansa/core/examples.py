@@ -562,9 +562,16 @@ def require_independent_rows(mixed_by: str) -> None:
     is_split = mixed_by.startswith((fitted_steps.SPLIT_BY, fitted_steps.UNRECORDED_SPLIT))
     affected = "split" if is_split else "features"
     raise ConfigError(
-        f"the data are read with {mixed_by}, which lets each row change the {affected} of others and so breaks"
+        f"{describe_step(mixed_by)}, which lets each row change the {affected} of others and so breaks"
         f" row-level differential privacy; {suggest_remedy(mixed_by)}"
     )
+
+
+def describe_step(step: str) -> str:
+    """Return the clause that names a fitted preprocessing step in an error, even one that the user has never written."""
+    if step == fitted_steps.MEAN_IMPUTATION:
+        return f"any gap in a numeric column would get the column's mean (by default, or with {step})"
+    return f"the data are read with {step}"
 
 
 def suggest_remedy(step: str) -> str:
@@ -579,8 +586,9 @@ def suggest_remedy(step: str) -> str:
         return "list the column's categories in a codebook"
     if step.startswith(fitted_steps.MEAN_IMPUTATION):
         return (
-            "give every numeric column a fill in a codebook, even one without missing values, or use missing=drop. In a"
-            " plan's [codebook], a public range serves as both fill and scale, as in age = { range = [18, 100] }"
+            "give every numeric column a fill in a codebook, even one without missing values. In a plan's [codebook], a"
+            " public range serves as both fill and scale, as in age = { range = [18, 100] }. Or leave out the incomplete"
+            ' rows, with missing = "drop" under [preparation]'
         )
     if step.startswith(fitted_steps.STANDARDIZATION):
         return "remove it, and give each numeric column a mean and a std in a codebook instead"

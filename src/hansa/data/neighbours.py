@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core import fitted_steps
-from hansa.core.examples import Examples, suggest_remedy
+from hansa.core.examples import Examples, describe_step, suggest_remedy
 from hansa.data.dataset import Assignment
 from hansa.data.federated import FederatedData, Origin, Packed, iterate_row_blocks
 from hansa.data.generated import LazyFederatedData
@@ -330,6 +330,6 @@ def require_independent_clients(step: str) -> None:
     """
     if step:
         raise ConfigError(
-            f"the data are read with {step}, which lets one party's rows change the examples of the others and so breaks"
+            f"{describe_step(step)}, which lets one party's rows change the examples of the others and so breaks"
             f" client-level differential privacy; {suggest_remedy(step)}"
         )
