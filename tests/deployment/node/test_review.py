@@ -33,6 +33,7 @@ from tests.deployment.node.reviews import ANALYSIS, FEDAVG, NO_RISKS, SECURE, fl
 from tests.horizontal.engine.extra_tensors import EXTRAS, make_plan
 
 PRIVACY = '[privacy]\nunit = "example"\nepsilon = {}\ndelta = 1e-5\n'
+CODEBOOK = "[codebook]\nage = { range = [30, 150] }\nldl = { range = [0, 10] }\n"
 NOISY_ANALYSIS = ANALYSIS.replace(" }", ", low = [20.0], high = [90.0] }") + "record_level_dp = { epsilon = 1.0 }\n"
 SECUREBOOST = '[protocol]\nname = "secureboost"\ntrees = { rounds = 1, max_depth = 1, max_bins = 4 }\n'
 GOSSIP = '[protocol]\nname = "d_psgd"\nrounds = 1\n[learner]\nname = "softmax"\n'
@@ -216,7 +217,7 @@ async def check_horizontal(fed: Federation) -> None:
     assert "Columns of the query  age" in text["data"] and "ldl" not in text["data"] and "sick" not in text["data"]
     assert "secure aggregation" in text["leaves"] and compare_plans(query)[1] == []
 
-    private, text = await review_and_run(fed, FEDAVG + SECURE + PRIVACY.format(1.0))
+    private, text = await review_and_run(fed, FEDAVG + SECURE + PRIVACY.format(1.0) + CODEBOOK)
     assert "test examples" not in text["leaves"] and "node-1 and node-2" in text["audience"]
     assert "costs ε = 1." in text["cost"] and "2 earlier runs used hearts without" in text["cost"]
     assert private.facts.related.run == plain.run and "+[privacy]" in compare_plans(private)[1]
@@ -237,6 +238,8 @@ async def check_others(fed: Federation) -> None:
     assert "ldl" in text["data"] and "age" not in text["data"].partition("table.csv")[2]
     assert "To node-1 (guest)" in text["leaves"] and "histograms" in text["leaves"]
     assert "which rows share a leaf" not in text["leaves"] and "random group" not in text["leaves"]
+    assert text["leaves"].count("which rows are held out") == 1
+    assert "held out for early stopping" in flatten(review_run(request)[2], details=True)
     assert sum(len(item.points) for item in review_run(request)[2].items if not item.is_detail) <= 7
 
 
