@@ -20,7 +20,15 @@ import pytest
 import hansa as hs
 from hansa.core.protocol import Progress
 from hansa.fleet.intake.folder import IntakeFolder
-from hansa.fleet.protocols.messages import MaskedSum, MaskRelease, Publication, Selection, SignedTask, Tally, Verdicts
+from hansa.fleet.protocols.messages import (
+    KeyedPublication,
+    MaskedSum,
+    MaskRelease,
+    ProofVerdicts,
+    Selection,
+    SignedTask,
+    Tally,
+)
 from tests.deployment.faults.process_cluster import children
 from tests.fleet.federation import HELPER, SUBMITTER, federation
 from tests.fleet.phones import COHORT, PROTOCOL, Phones, report_together, simulate, write_plan
@@ -46,8 +54,8 @@ VICTIMS = {
 }
 """The machine of each victim, and the module of its child processes if those are killed."""
 PHASES = {
-    "task-issued": ("server", Publication, True),
-    "reports-arriving": ("helper", Verdicts, True),
+    "task-issued": ("server", KeyedPublication, True),
+    "reports-arriving": ("helper", ProofVerdicts, True),
     "closed": ("helper", Tally, True),
     "sum-sent": ("gateway-1", MaskedSum, True),
     "selection-sent": ("server", Selection, True),
@@ -187,7 +195,7 @@ def test_round_that_every_gateway_has_lost_is_skipped(fed, tmp_path):
             folder.execute("UPDATE boot SET id = 'before a power failure'")
         kill(fed, name)
 
-    until(lambda: any(sent["round"] == 2 for sent in fed.list_sent(run, Publication)), "the second round opens")
+    until(lambda: any(sent["round"] == 2 for sent in fed.list_sent(run, KeyedPublication)), "the second round opens")
     phones.report(run, 2)
     fed.wait(run)
     assert ["contributors" in record.metrics for record in hs.read_run(fed.fetch(run)).records] == [False, False, True]
@@ -197,7 +205,7 @@ def test_run_goes_on_while_one_gateway_is_down(fed, expected, tmp_path):
     plan_file = write_noisy_plan(tmp_path, "one-gateway-down", over_selection=2.0)
     phones = Phones(fed, plan_file, [fed.gateway_urls["gateway-2"]])
     run = fed.submit(plan_file)
-    until(lambda: fed.list_sent(run, Publication), "the first round is open")
+    until(lambda: fed.list_sent(run, KeyedPublication), "the first round is open")
 
     down = fed.machines["gateway-1"]
     down.may_restart.clear()
