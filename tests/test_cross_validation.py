@@ -54,8 +54,11 @@ def list_test_rows(data: hs.data.FederatedData, held_out: HeldOut) -> Any:
 @pytest.mark.parametrize(
     ("folds", "aggregation"), [(3, hs.mean()), ("sites", hs.mean()), (2, hs.clip(100.0) | hs.secure_sum())]
 )
-def test_table_equals_scikit_learn(folds: Any, aggregation: Any) -> None:
-    table = hs.cross_validate(replace(PLAN, aggregation=aggregation), load(), folds=folds)
+def test_table_equals_scikit_learn(folds: Any, aggregation: Any, tmp_path: Any) -> None:
+    # A new node merges the small bins of the scores that it sends openly, which would move the AUC of these few rows.
+    node = tmp_path / "node.toml"
+    node.write_text('[policy]\nprotocols = ["fedavg"]\nmin_rows = 1\nper_site_output = true\n')
+    table = hs.cross_validate(replace(PLAN, aggregation=aggregation), load(), folds=folds, node=str(node))
     parts = (
         [HeldOut(site=site) for site in SITES] if folds == "sites" else [HeldOut(folds, fold) for fold in range(folds)]
     )
@@ -65,9 +68,7 @@ def test_table_equals_scikit_learn(folds: Any, aggregation: Any) -> None:
     for label, held_out in zip(table.rows, parts, strict=False):
         rows = rows_by_label[label] = list_test_rows(load(), held_out)
         train = TABLE.drop(rows)
-        is_uniform = folds == 2  # the secure sum gives every site the same weight
-        weights = 1 / train.groupby("site").sick.transform("size") if is_uniform else None
-        model = LogisticRegression(alpha=1e-9, tol=1e-10).fit(train[FEATURES], train.sick, weights)
+        model = LogisticRegression(alpha=1e-9, tol=1e-10).fit(train[FEATURES], train.sick)
         predicted[rows] = model.predict_proba(TABLE[FEATURES].iloc[rows])[:, 1]
 
     for label, rows in rows_by_label.items():

@@ -46,7 +46,7 @@ def test_sorting_and_filters_span_all_pages(browser: Browser, tmp_path: Path) ->
     for sort in ("final:test_loss", "-final:test_loss"):
         assert list_names(browser, sort=sort, page=2)[-1] == "empty"
     assert list_names(browser, status="failed", text="seed = 1") == ["40", "10"]
-    assert list_names(browser, text="test_accuracy>=5.8% and bound=10") == ["59", "58"]
+    assert list_names(browser, text="test_accuracy>=5.8% and clip_norm=10") == ["59", "58"]
     assert list_names(browser, text="best.test_accuracy > 0.8985 RUN") == ["1", "0"]
     assert "did you mean" in browser.ask("/?text=test_acuracy>1")[2]
     page = browser.ask("/")[2]

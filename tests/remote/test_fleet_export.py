@@ -59,8 +59,10 @@ def test_plan_with_a_code_bundle_is_told_that_it_needs_none(tmp_path):
 def test_fetched_plan_cannot_be_submitted_as_it_is(tmp_path):
     text, _ = pack_plan(tmp_path)
 
+    fetched = tables_of(text)
+
     with pytest.raises(ConfigError, match=r"\[learner.original\]"):
-        pack_plan(tmp_path, learner=tables_of(text)["learner"])
+        pack_plan(tmp_path, protocol=fetched["protocol"], learner=fetched["learner"])
 
 
 PRETRAINED_CODE = """
