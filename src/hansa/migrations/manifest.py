@@ -47,8 +47,8 @@ def _upgrade_simulation(simulation: Mapping[str, Any]) -> dict[str, Any]:
             upgraded["node"] = {**checker, "check_inference": checks_inference}
 
     match upgraded:
-        case {"node": {"rules": dict(rules)} as checker}:  # this rule was omitted if it was true
-            upgraded["node"] = {**checker, "rules": {"check_implied_counts": True, **rules}}
+        case {"node": {"rules": dict(rules)} as node}:  # this rule was omitted if it was true
+            upgraded["node"] = {**node, "rules": {"check_implied_counts": True, **rules}}
 
     if "attacks" in simulation:
         upgraded |= upgrade_plan({"attacks": simulation["attacks"]})

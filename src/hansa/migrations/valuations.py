@@ -12,7 +12,7 @@ from math import fsum
 from hansa.core.protocol.coalitions import Training
 
 
-def find_null_players(trainings: Collection[Training], logged_values: Mapping[str, float]) -> list[str]:
+def find_null_players(trainings: Collection[Training], logged_values: Mapping[str, float | None]) -> list[str]:
     """Return the parties that a logged valuation took for free riders."""
     if any(len(training.members) == 1 for training in trainings):
         return []
