@@ -102,10 +102,11 @@ def test_another_name_refunds_nothing(tmp_path, event):
     drive(scenario())
 
 
-def test_a_second_name_without_a_limit_gets_the_limit_of_the_first(tmp_path):
+@pytest.mark.parametrize(("profile", "limit"), [("", None), ("checked", 2.0)])
+def test_name_without_a_limit_stays_open_until_the_policy_names_a_profile(tmp_path, profile, limit):
     (tmp_path / "rows.csv").write_text("age\n50\n")
     data = dict.fromkeys(("noisy", "exact"), Binding(f"csv:{tmp_path / 'rows.csv'}"))
-    settings = NodeSettings(data=data, policy=Policy(max_epsilon={"noisy": 2.0}))
+    settings = NodeSettings(data=data, policy=Policy(max_epsilon={"noisy": 2.0}, profile=profile))
 
-    keys = list_keys(data)
-    assert share_limits(settings, lambda name: find_names(name, keys)).policy.limit_of("exact") == 2.0
+    assert share_limits(settings, lambda _: list(data)).policy.limit_of("exact") == limit
+    assert ("escape the budget" in str(list(check_budgets(tmp_path, settings)))) == (limit is None)

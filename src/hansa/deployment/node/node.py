@@ -270,7 +270,7 @@ class Node:
         """Give the names that are bound to the same data one privacy budget, if this node has any use for budgets."""
         ledger = self.budgets.ledger
         if self.settings.policy.max_epsilon or not ledger.expenses.is_empty():
-            accounts.record_bindings(ledger, self.settings.data)
+            accounts.record_bindings(ledger, accounts.select_accounted(self.settings))
             self.settings = accounts.share_limits(self.settings, ledger.data_keys.list_names)
 
     def _create_links(self) -> None:

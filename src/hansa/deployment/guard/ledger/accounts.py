@@ -28,6 +28,23 @@ _SAMPLED_BYTES: Final = 1 << 16
 """A node compares content at each offer, so it reads only this much of the start and of the end of a file."""
 
 
+def select_accounted(settings: NodeSettings) -> dict[str, Binding]:
+    """Return the bindings that share budgets.
+
+    Unless the policy names a profile, an owner may offer one file both with a limit and without one. The name without a
+    limit is then left out.
+    """
+    policy = settings.policy
+    unlimited = {data: binding for data, binding in settings.data.items() if policy.limit_of(data) is None}
+    if policy.profile or not policy.max_epsilon or not unlimited:
+        return dict(settings.data)
+
+    keys = list_keys(settings.data)
+    limited_keys = {key for data, key in keys if data not in unlimited}
+    exempt = {data for data, key in keys if data in unlimited and key in limited_keys}
+    return {data: binding for data, binding in settings.data.items() if data not in exempt}
+
+
 def record_bindings(ledger: Ledger, bindings: Mapping[str, Binding]) -> None:
     """Enter what each name is bound to now."""
     ledger.add_keys(list_keys(bindings))
@@ -43,7 +60,7 @@ def share_limits(settings: NodeSettings, list_names: Callable[[str], Sequence[st
     """Return the settings in which each dataset has the strictest ``max_epsilon`` of all its names."""
     policy = settings.policy
     limits = dict(policy.max_epsilon)
-    for data in settings.data:
+    for data in select_accounted(settings):
         # A name that is no longer bound does not take the limit of "*".
         names = [name for name in list_names(data) if name in settings.data or name in policy.max_epsilon]
         strictest = min(filter(None, map(policy.limit_of, names)), default=None)

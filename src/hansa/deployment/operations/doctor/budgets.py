@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from hansa.deployment.guard.ledger.accounts import list_keys, share_limits
+from hansa.deployment.guard.ledger.accounts import list_keys, select_accounted, share_limits
 from hansa.deployment.guard.ledger.freezing import describe_frozen, describe_gaps, list_frozen_settings
 from hansa.deployment.guard.privacy_ledger import compute_balance
 from hansa.deployment.machine.settings import NodeSettings
@@ -21,8 +21,13 @@ from hansa.errors import StoreError
 
 def check_budgets(home: Path, settings: NodeSettings) -> Iterator[Diagnostic]:
     """Report each dataset's cumulative privacy loss against its limit, and the datasets that are frozen."""
+    accounted = select_accounted(settings)
+    for name in sorted(settings.data.keys() - accounted.keys()):
+        text = "has no max_epsilon, so its runs escape the budget that the same data has under another name"
+        yield Diagnostic("warning", f"privacy.{name}", f"{text}; give it a limit too, or set a profile")
+
     file = home / "node.db"
-    keys = list_keys(settings.data)
+    keys = list_keys(accounted)
     charged_names: set[str] = set()
     with suppress(StoreError):  # the node has never run, or the checks below report it
         keys |= {(data, key) for data, key in read_stored(file, "data_keys", KEYS_QUERY)}
