@@ -60,7 +60,7 @@ def make_banks(rows, first=1.0):
 
 QUERY = hs.Plan(Analysis(query=Histogram(column="debt", edges=(0.5,)), record_level_dp=RecordLevelDP(1.0)))
 CENTRAL = hs.Plan(
-    hs.FedAvg(rounds=1, cohort=4), hs.learners.Linear(batch_size=10, epochs=10), hs.clip(1.0) | hs.mean("uniform"), privacy=PrivacyBudget(3.0)
+    hs.FedAvg(rounds=1, cohort=4), hs.learners.Linear(batch_size=10, epochs=10), hs.clip(1.0) | hs.mean("uniform"), privacy=PrivacyBudget(3.0, unit="client")
 )  # fmt: skip
 
 
@@ -147,7 +147,7 @@ def write_overflow_case(folder):
     protocol = { name = "fedavg", rounds = 1, cohort = 5 }
     learner = { name = "linear", batch_size = 10, epochs = 10 }
     aggregation = [{ name = "clip", clip_norm = 1.0 }, { name = "mean", weights = "uniform" }]
-    privacy = { epsilon = 3.0 }
+    privacy = { epsilon = 3.0, unit = "client" }
     """
     rng, bank = np.random.default_rng(0), np.repeat([*"abcde"], 50)
     x, y = rng.normal(size=(250, 3)), rng.normal(size=250)
