@@ -1,7 +1,7 @@
-"""The values by retraining that a hub of 0.6.0 logged, which cannot be converted because the log is signed.
+"""Lets ``hansa payouts`` verify the Shapley values that a hub of 0.6.0 logged. The log is signed, so it cannot be converted.
 
-If no site trained alone, that release gave exactly 0 to a site that it took for a free rider, and divided that site's value
-equally among the others.
+In a valuation without coalitions of one party, that release took some parties for free riders, which it called null players.
+It logged exactly 0 for each, and divided the value that the coalitions' scores gave it equally among the others.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from hansa.core.protocol.coalitions import Training
 
 
 def find_null_players(trainings: Collection[Training], logged_values: Mapping[str, float | None]) -> list[str]:
-    """Return the parties that a logged valuation took for free riders."""
+    """Return the null players of a logged valuation."""
     if any(len(training.members) == 1 for training in trainings):
         return []
     return sorted(party for party, value in logged_values.items() if value == 0)

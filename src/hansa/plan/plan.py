@@ -224,7 +224,11 @@ class Plan(RecordsSettings):
         self._set(adapted_parts={name: (original, getattr(self, name)) for name, original in originals.items()})
 
     def _fill_defaults(self) -> None:
-        """Give a written plan its defaults. In a resolved one, only a part that ``dataclasses.replace`` has put in gets them."""
+        """Give a written plan its defaults.
+
+        In a resolved plan, the parts that ``dataclasses.replace`` has put in get theirs if one of them is new. The other
+        parts stay as they are, since the caller has not asked to change them.
+        """
         originals = {name: self.get_original(name) for name in PARTS}
         given = PlanDraft.from_fields(vars(self) | originals)
         if not self.is_resolved:
@@ -233,11 +237,12 @@ class Plan(RecordsSettings):
             return
 
         former_parts = self.adapted_parts
-        replaced = [name for name in PARTS if name in former_parts and originals[name] is not former_parts[name][0]]
-        if self.written_parts:
+        former_originals = {name: original for name, (original, _adapted) in former_parts.items()}
+        replaced = [name for name in PARTS if originals[name] is not former_originals.get(name, originals[name])]
+        if self.written_parts:  # a plan that was read from a resolved text has none
             self._set(written_parts={**self.written_parts, **{name: originals[name] for name in replaced}})
 
-        # A new part may change the conditions of the defaults, so the parts that come with it get theirs too.
+        # A new part may change the conditions of the defaults, so those replaced in the same call get theirs too.
         if any(is_new_part(originals[name], former_parts[name]) for name in replaced):
             filled = fill_parts(given, replaced)
             self._set(**{name: getattr(filled, name) for name in replaced})

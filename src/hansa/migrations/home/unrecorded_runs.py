@@ -1,4 +1,4 @@
-"""Enters the runs that a home still holds into the records that their release did not keep.
+"""Adds the runs that a home still holds to two records that early releases lacked.
 
 A node's ledger lists the runs without a privacy budget since 0.3.0, and a hub lists each node's runs since 0.4.0.
 """
@@ -12,7 +12,10 @@ from hansa.migrations.home.control_messages import read_offer
 
 
 def record_runs(database: Database, mailbox: Mailbox, machine: str) -> None:
-    """Complete the records of the hub, or of the node named ``machine``. The descriptions must have been converted."""
+    """Complete the records of the hub, or of the node named ``machine``.
+
+    It reads the runs' stored plan descriptions, so those must already be in today's form.
+    """
     if machine == HUB:
         _record_participations(database, mailbox)
     else:
@@ -26,7 +29,7 @@ def _record_participations(database: Database, mailbox: Mailbox) -> None:
     runs = RunTable(database, mailbox)
     history = NodeHistory(database, mailbox, runs)
 
-    # The column `started` is already set while a run waits for its parties.
+    # The column `started` is already set while a run waits for its parties, so the query looks for signs of work instead.
     rows = database.read(
         "SELECT run FROM runs WHERE run NOT IN (SELECT run FROM participations)"
         " AND (status IN ('running', 'completed') OR round IS NOT NULL OR run IN (SELECT run FROM traffic))"
@@ -47,5 +50,7 @@ def _record_unbudgeted_runs(database: Database, node: str) -> None:
     )
     for run, frame in rows:
         offer = read_offer(frame)
-        if offer.hosts.get(node) == node:  # The node hosted a client, which is named after it.
+
+        # `hosts` maps each party to its machine, and only a party that owns data has its node's name.
+        if offer.hosts.get(node) == node:
             ledger.add_unbudgeted(run, offer.data)

@@ -46,8 +46,12 @@ def fill_parts(given: PlanDraft, parts: Collection[Part]) -> PlanDraft:
 def is_new_part(part: object, former_parts: Sequence[object]) -> bool:
     """Return whether a part that takes the place of others in a resolved plan has yet to get its defaults.
 
-    ``dataclasses.replace`` keeps a component's class, and its record of the settings that were stated or filled in. So a
-    component is new if it has another class than the former ones, or leaves open a setting that they had.
+    ``dataclasses.replace`` keeps a component's class and its stated settings, among which the filled-in defaults count. So a
+    component is derived from a former one of its class if it states all that this one did. Any other component is new.
+
+    Args:
+        part: a protocol, learner, aggregation or budget.
+        former_parts: the part that it replaces, both before and after the plan adapted it.
     """
     former_components = [component for former in former_parts for component in stages(former)]
 
