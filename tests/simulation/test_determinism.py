@@ -77,6 +77,16 @@ def test_multi_batch_cohort_is_identical_with_workers_or_resume(
     )
 
 
+@forks
+def test_log_with_several_pooled_metrics_is_independent_of_workers() -> None:
+    learner = Softmax(metrics=("roc_auc", "average_precision", "accuracy"))
+    plan = hs.Plan(hs.FedAvg(rounds=2), learner)
+    data = hs.data.load("sklearn:breast_cancer").partition(hs.data.IID(), parties=4)
+
+    serial, parallel = (hs.simulate(plan, data, digest=True, workers=workers) for workers in (1, 2))
+    assert parallel.raise_if_failed().log.digest() == serial.log.digest()
+
+
 def test_faults_and_devices_change_the_log() -> None:
     case = next(c for c in CASES if c.name == "faults")
     digests = {

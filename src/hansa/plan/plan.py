@@ -230,9 +230,9 @@ class Plan(RecordsSettings):
         parts stay as they are, since the caller has not asked to change them.
         """
         originals = {name: self.get_original(name) for name in PARTS}
-        given = PlanDraft.from_fields(vars(self) | originals)
+        draft = PlanDraft.from_fields(vars(self) | originals)
         if not self.is_resolved:
-            filled = fill_defaults(given, get_stated_names(self) or ())
+            filled = fill_defaults(draft, get_stated_names(self) or ())
             self._set(**vars(filled), is_resolved=True, written_parts=originals, adapted_parts={})
             return
 
@@ -244,7 +244,7 @@ class Plan(RecordsSettings):
 
         # A new part may change the conditions of the defaults, so those replaced in the same call get theirs too.
         if any(is_new_part(originals[name], former_parts[name]) for name in replaced):
-            filled = fill_parts(given, replaced)
+            filled = fill_parts(draft, replaced)
             self._set(**{name: getattr(filled, name) for name in replaced})
 
     def get_original(self, part: str) -> Any:

@@ -68,6 +68,7 @@ class SiteTotals:
             elif totals.layout.classes:
                 form = "coarse"
 
+        # The names are sorted, because their order depends on whether a worker process computed the metrics.
         offer = Offer(
             layout=self.exact.layout,
             form=form,
@@ -75,8 +76,8 @@ class SiteTotals:
             min_rows=min_rows,
             min_parties=checker.min_parties,
             is_small=self.exact.people < min_rows,
-            replaced=self.replaced,
-            means=sorted(self.means),  # their order depends on whether a worker process computed them
+            replaced=sorted(self.replaced),
+            means=sorted(self.means),
             withholds_others=self.withholds_others,
         )
         return offer, totals

@@ -44,7 +44,7 @@ def fill_parts(given: PlanDraft, parts: Collection[Part]) -> PlanDraft:
 
 
 def is_new_part(part: object, former_parts: Sequence[object]) -> bool:
-    """Return whether a part that takes the place of others in a resolved plan has yet to get its defaults.
+    """Return whether a part that replaces another in a resolved plan has yet to get its defaults.
 
     ``dataclasses.replace`` keeps a component's class and its stated settings, among which the filled-in defaults count. So a
     component is derived from a former one of its class if it states all that this one did. Any other component is new.
