@@ -22,6 +22,11 @@ FROM python:3.14-slim-bookworm
 # pip has already compiled Hansa and its libraries.
 RUN python -m compileall -q -j 0 -x '/(site-packages|test)/' /usr/local/lib/python3.14
 
+# Submitted code runs only in bubblewrap's sandbox. The container must also allow it: see docs/deploy/containers.md.
+RUN apt-get update \
+ && apt-get install --yes --no-install-recommends bubblewrap \
+ && rm -rf /var/lib/apt/lists/*
+
 RUN groupadd --system --gid 10001 hansa \
  && useradd --system --uid 10001 --gid hansa --home-dir /var/lib/hansa --shell /usr/sbin/nologin hansa \
  && install --directory --owner=hansa --group=hansa --mode=0700 /var/lib/hansa

@@ -27,6 +27,7 @@ from bench.figure import Figure, Size, Unavailable
 from bench.gpu.clock import find_device
 from bench.gpu.resnet import resnet50
 from bench.gpu.runner import Runner, on_card
+from hansa.config.sandbox import find_sandbox_problem
 
 CASE: Final = "gpu/nodes"
 ROUNDS: Final = 5
@@ -103,6 +104,8 @@ def _start_federation(folder: Path, processes: ExitStack) -> None:
             raise Unavailable(f"{site} could not join")
         with (folder / site / "node.toml").open("a", encoding="utf-8") as settings:
             settings.write("\n[bundles]\nenabled = true\n")
+            if find_sandbox_problem():  # rented GPUs are often in containers, where a node would refuse the script
+                settings.write('launcher = { command = ["{python}", "{entry}"] }\n')
         nodes[site] = start(site, "node", "--data", "images=site:", "--allow", "ada", "--ready-file", f"{site}.ready")
 
     for site, node in nodes.items():

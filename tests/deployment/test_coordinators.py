@@ -12,7 +12,6 @@ import pytest
 from msgspec import structs
 
 import hansa as hs
-from hansa.config.programs import Program
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.guard.driver_runs import require_valid_coordinator
 from hansa.deployment.identity.coordinator_names import is_coordinator_of, make_coordinator_name
@@ -29,6 +28,7 @@ from hansa.errors import ConfigError, IdentityError, MessageRefused, NotAuthoriz
 from hansa.remote.coordinator.home import create_home, write_settings
 from tests.cli.submission import load_submission
 from tests.config.project_files import write
+from tests.deployment.bundles.projects import ENABLED
 from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, certify, drive, federation, iris
 from tests.deployment.guard.limited_queries import QUERY
 from tests.deployment.hub.runs import FEDAVG, get_record, wait_for_round
@@ -59,9 +59,9 @@ def project(tmp_path, monkeypatch):
     return write(tmp_path / "project", {"own_loop.py": DRIVER, "plan.toml": f'code = "."\n{DRIVEN}'})
 
 
-async def start_standing(fed, policy=ANYTHING):
+async def start_standing(fed, policy=ANYTHING, launcher=ENABLED.launcher):
     certify(fed.folder / "hub", fed.hub.members, fed.folder / "institute", "institute", "node")
-    bundles = BundleSettings(enabled=True, launcher=Program(("{python}", "{entry}")))
+    bundles = BundleSettings(enabled=True, launcher=launcher)
     return await fed.start_node("institute", NodeSettings(policy=policy, bundles=bundles))
 
 
@@ -283,5 +283,24 @@ def test_data_owner_decides_on_the_submitters_coordinator(tmp_path):
                     require_valid_coordinator(
                         structs.replace(offer, hosts=offer.hosts | moved), node.runs.described(run)
                     )
+
+    drive(scenario())
+
+
+@pytest.mark.slow
+def test_node_without_a_sandbox_refuses_a_bundled_driver(project, tmp_path, monkeypatch):
+    monkeypatch.setattr("hansa.deployment.bundles.settings.find_sandbox_problem", lambda: "bubblewrap is not installed")
+
+    async def scenario():
+        async with federation(tmp_path / "homes", TWO) as fed:
+            await start_standing(fed, launcher=None)
+            text, _, _, files = load_submission(project / "plan.toml", (), scratch=tmp_path)
+            run = (await fed.caller.submit(api.Submit(text, data=DATA, server="institute"), files)).run
+
+            assert (await fed.end(run)).status == "failed"
+            assert "sudo apt install bubblewrap" in str(await fed.events(run))
+
+            # The sites run none of the bundle, so they need no sandbox.
+            assert not any(fed.nodes[name].runs.get_refusal(run) for name in fed.names)
 
     drive(scenario())

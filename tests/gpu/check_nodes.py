@@ -68,6 +68,8 @@ def write_project(folder, device):
 def enable_bundles(file):
     settings = tomlkit.parse(file.read_text())
     settings.setdefault("bundles", {})["enabled"] = True
+    if find_sandbox_problem():  # the GPU can still be tested
+        settings["bundles"]["launcher"] = {"command": ["{python}", "{entry}"]}
     file.write_text(tomlkit.dumps(settings))
 
 

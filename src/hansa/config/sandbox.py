@@ -19,6 +19,10 @@ from typing import Final, final
 
 from hansa.config.hardware_probe import DRIVER_PROBE_COMMAND, are_gpus_hidden
 from hansa.config.plan_files import PLAN_FOLDERS
+from hansa.core.platforms import MACOS, WINDOWS
+
+NEEDS_LINUX: Final = "bubblewrap needs Linux"
+NOT_INSTALLED: Final = "bubblewrap is not installed"
 
 _SYSTEM_PATHS: Final = (
     "/usr",
@@ -99,12 +103,18 @@ class Sandbox:
         return [shutil.which("bwrap") or "bwrap", *options, "--", *command]
 
 
-@cache
 def find_sandbox_problem() -> str:
     """Return why this process cannot confine a program; empty if it can. Containers and service units often forbid it."""
-    if shutil.which("bwrap") is None:
-        return "bubblewrap is not installed"
+    if MACOS or WINDOWS:
+        return NEEDS_LINUX
+    if shutil.which("bwrap") is None:  # not cached, so that a running node notices the installation
+        return NOT_INSTALLED
+    return _try_sandbox()
 
+
+@cache
+def _try_sandbox() -> str:
+    """Start Python in a sandbox, and return why that fails; empty if it works."""
     command = Sandbox().confine([sys.executable, "-S", "-c", ""])
     try:
         probe = subprocess.run(command, capture_output=True, text=True, timeout=_PROBE_TIMEOUT, check=False)  # noqa: S603

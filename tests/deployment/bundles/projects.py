@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from hansa.config.programs import Program
+from hansa.config.sandbox import find_sandbox_problem
 from hansa.deployment.bundles.review import build_review, find_pending_bundle
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.wire import api
@@ -17,6 +18,7 @@ from tests.config.project_files import write
 from tests.deployment.federation import DATA, TWO, federation
 
 ENABLED = BundleSettings(enabled=True, launcher=Program(("{python}", "{entry}")))
+CONFINED_IF_POSSIBLE = ENABLED if find_sandbox_problem() else BundleSettings(enabled=True)
 FEDAVG = 'code = "."\nseed = 7\nprotocol = { name = "fedavg", rounds = 2, cohort = 2, quorum = 1.0 }\n'
 PLAN = f"""{FEDAVG}learner = {{ name = "script", program = "train.py", initial = "model:build" }}
 data = {{ source = "site:", sites = {{ node-0 = {{ path = "/1" }}, node-1 = {{ path = "/3" }} }} }}

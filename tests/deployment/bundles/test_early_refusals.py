@@ -58,7 +58,8 @@ def test_learner_is_refused_by_the_kind_of_binding(source, readers):
 
 
 @pytest.mark.slow
-def test_only_the_command_line_admits_code(tmp_path):
+def test_only_the_command_line_admits_code(tmp_path, monkeypatch):
+    monkeypatch.setattr("hansa.deployment.bundles.settings.find_sandbox_problem", lambda: "")
     file = tmp_path / "node.toml"
     file.write_text(NODE)
     plan = replace(describe(FEDAVG + LEARNERS["script"]), cast={"server": "server", "north": "client"})

@@ -10,16 +10,14 @@ import pytest
 import hansa as hs
 from hansa.cli.federation.release import release
 from hansa.config.bundles.format import Bundle
-from hansa.config.sandbox import find_sandbox_problem
 from hansa.core.untrusted_folder import UntrustedFolder
-from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.guard.release.owner_messages import AnswerLog, ShowLog
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.owner_handlers import handle_owner_request
 from hansa.errors import ConfigError, RunError
 from hansa.learners.script.bundle_code import Launch
 from tests.config.project_files import write
-from tests.deployment.bundles.projects import ENABLED, PLAN, review, start, submit
+from tests.deployment.bundles.projects import CONFINED_IF_POSSIBLE, PLAN, review, start, submit
 from tests.deployment.federation import ANYTHING, drive
 from tests.deployment.guard.approvers import BOTH, INES, JAN, sign
 
@@ -120,7 +118,7 @@ PRIVATE = {"max_epsilon": {"*": 8.0}}
 )
 def test_site_reports_the_line_where_its_policy_allows_and_never_the_message(tmp_path, policy, overrides, is_reported):
     project = write_project(tmp_path, "helpers.own()")
-    bundles = ENABLED if find_sandbox_problem() else BundleSettings(enabled=True)
+    bundles = CONFINED_IF_POSSIBLE
 
     async def scenario():
         async with start(tmp_path, bundles) as fed:

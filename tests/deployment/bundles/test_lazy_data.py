@@ -8,10 +8,9 @@ import pytest
 from PIL import Image
 
 import hansa as hs
-from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.worker.data.binding import Binding
 from tests.config.project_files import write
-from tests.deployment.bundles.projects import FEDAVG, finish, review, start, submit
+from tests.deployment.bundles.projects import CONFINED_IF_POSSIBLE, FEDAVG, finish, review, start, submit
 from tests.deployment.federation import DATA, drive
 
 pytestmark = pytest.mark.slow
@@ -62,7 +61,7 @@ def test_nodes_train_the_model_of_the_simulation(tmp_path, write_data):
     project = write(tmp_path / "project", {"network.py": MODELS, "plan.toml": plan})
 
     async def scenario():
-        async with start(tmp_path, BundleSettings(enabled=True)) as fed:
+        async with start(tmp_path, CONFINED_IF_POSSIBLE) as fed:
             for node in fed.nodes.values():
                 node.settings = replace(node.settings, data={DATA: Binding(source, test=0.0)})
             run = await submit(fed, project)

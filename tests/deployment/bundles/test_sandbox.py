@@ -14,7 +14,7 @@ from hansa.config.sandbox import Sandbox, find_sandbox_problem
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.worker.data.binding import Binding
 from tests.config.project_files import write
-from tests.deployment.bundles.projects import PLAN, finish, review, start, submit, write_project
+from tests.deployment.bundles.projects import PLAN, finish, review, start, submit
 from tests.deployment.federation import DATA, drive
 
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
@@ -99,18 +99,3 @@ def test_home_stays_hidden_in_a_readable_folder(bubblewrap, tmp_path, readable):
 def test_certificates_that_the_environment_names_are_readable(bubblewrap, tmp_path, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", str(write(tmp_path, {"ca.pem": "ours"}) / "ca.pem"))
     assert subprocess.check_output(Sandbox().confine(["sh", "-c", 'cat "$SSL_CERT_FILE"'])) == b"ours"
-
-
-def test_node_without_a_sandbox_says_so_and_asks_for_every_run(tmp_path, monkeypatch):
-    monkeypatch.setattr("hansa.deployment.bundles.settings.find_sandbox_problem", lambda: "bubblewrap is not installed")
-    bundles = BundleSettings(enabled=True)
-    assert "read and change everything that the node can" in bundles.describe_confinement()
-
-    async def scenario():
-        async with start(tmp_path, bundles) as fed:
-            for _ in range(2):
-                run = await submit(fed, write_project(tmp_path))
-                assert "no sandbox" in dict((await review(fed, run)).facts)["Approval"]
-                await finish(fed, run)
-
-    drive(scenario(), patience=300.0)

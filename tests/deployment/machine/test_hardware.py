@@ -161,7 +161,7 @@ def test_runs_start_no_probe_until_the_last_one_is_old(tmp_path, monkeypatch):
         return answers["node-0"]
 
     async def scenario():
-        async with start(tmp_path, BundleSettings(enabled=True)) as fed:
+        async with start(tmp_path) as fed:
             assert "still checking" in await answer_a_run(fed)
 
             has_answered.set()

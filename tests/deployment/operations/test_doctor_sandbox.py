@@ -1,4 +1,4 @@
-"""The doctor names the AppArmor profile where it would help, and nowhere else."""
+"""The doctor gives the remedy for a missing sandbox, and names the AppArmor profile only where it would help."""
 
 import pytest
 
@@ -33,3 +33,21 @@ def test_profile_is_advised(tmp_path, monkeypatch, problem, restriction, launche
 
     findings = sandbox.check_launcher(settings.BundleSettings(enabled=True, launcher=launcher))
     assert any("bwrap.apparmor" in finding.text for finding in findings) == is_advised
+
+
+@pytest.mark.parametrize(
+    ("problem", "remedy"),
+    [
+        ("bubblewrap is not installed", "sudo apt install bubblewrap"),
+        ("bubblewrap does not start: No permissions to create new namespace", "seccomp=unconfined"),
+        ("bubblewrap needs Linux", "launcher = "),
+    ],
+)
+def test_missing_sandbox_has_a_remedy(monkeypatch, problem, remedy):
+    for module in (sandbox, settings):
+        monkeypatch.setattr(module, "find_sandbox_problem", lambda: problem)
+
+    findings = list(sandbox.check_launcher(settings.BundleSettings(enabled=True)))
+
+    assert {finding.verdict for finding in findings} == {"warning"}
+    assert any(remedy in finding.text for finding in findings)

@@ -17,13 +17,14 @@ if TYPE_CHECKING:
 
 def print_refused(home_dir: Path, home: Path | None) -> None:
     """Print the latest refused run that a change of ``node.toml`` would admit, or that needs a sandbox."""
-    from hansa.deployment.wire.reasons import NO_SANDBOX
+    from hansa.deployment.wire.reasons import is_missing_sandbox
 
     for refused in _list_refused(home_dir):
-        if refused.reasons[0].endswith(NO_SANDBOX):
-            show("")
-            show(printable(f"Refused {refused.run[:6]} of {refused.submitter}: {refused.reasons[0]}", 4000))
-            return
+        for reason in refused.reasons:
+            if is_missing_sandbox(reason):
+                show("")
+                show(printable(f"Refused {refused.run[:6]} of {refused.submitter}: {reason}", 4000))
+                return
         if refused.change is not None:
             show("")
             _print_change(refused, refused.change)

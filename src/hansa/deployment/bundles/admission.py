@@ -64,6 +64,16 @@ def require_acceptable(
             )
 
 
+def require_sandbox(settings: BundleSettings, offer: Offer) -> None:
+    """Check that this machine can confine an offer's bundle, unless the owner has named a launcher without a sandbox.
+
+    Raises:
+        PolicyRefused: it cannot.
+    """
+    if offer.bundle and (reason := settings.explain_missing_sandbox()):
+        raise PolicyRefused(reason)
+
+
 def explain_disabled(offer: Offer) -> str:
     """Return the obstacle for an offer with a bundle, at a node that accepts none."""
     return (
@@ -91,9 +101,6 @@ def explain_review(
     if not plan.bundle:
         return ""
 
-    if reason := explain_unconfined(settings):
-        return reason
-
     approved = table.read_approval(offer.submitter, offer.data, plan.bundle)  # its approved references, or None
     unlisted = _list_unlisted(plan, code)
     if plan.bundle in settings.allow:  # this covers all of the bundle's code, but no initial model
@@ -109,13 +116,6 @@ def explain_review(
     if reference.startswith(SCHEME):
         return f"the initial model {reference} has not been approved with this bundle, and is not in [policy] allowed_models"
     return f"{reference[:80]!a} has not been approved as an entry point of this bundle"
-
-
-def explain_unconfined(settings: BundleSettings) -> str:
-    """Return why no earlier approval of code counts, since it may have relied on the sandbox; empty if they do count."""
-    if settings.launcher is None and settings.choose_launcher().sandbox is None:
-        return "this node has no sandbox, so it asks for every run until it has one, or [bundles] names a launcher"
-    return ""
 
 
 def record_approval(table: BundleTable, offer: Offer, plan: Described | None) -> None:

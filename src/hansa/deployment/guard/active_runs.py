@@ -204,6 +204,7 @@ class ActiveRuns:
         settings = self._settings()
         require_allowed(settings.policy, offer, described, start, self._name)
         require_bundle_allowed(settings, offer, described)
+        admission.require_sandbox(settings.bundles, offer)
         require_listed_peers(settings.policy, offer, described, self._name, self._sealed_channel.read_fingerprints)
 
         policy = select_policy(settings, offer, described)

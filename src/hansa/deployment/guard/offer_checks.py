@@ -14,7 +14,7 @@ from itertools import chain
 from typing import Final
 
 from hansa.core.terms import HELPER
-from hansa.deployment.bundles.admission import require_acceptable
+from hansa.deployment.bundles.admission import require_acceptable, require_sandbox
 from hansa.deployment.guard.driver_runs import require_valid_coordinator
 from hansa.deployment.guard.policy import Policy, RunRequest, check_peers, list_obstacles
 from hansa.deployment.guard.policy.budget_checks import require_bounded_persons
@@ -207,6 +207,9 @@ def list_offer_obstacles(
 
     with collect_into(obstacles):
         require_gateway(settings, offer, plan, me)
+    if not is_rehearsal:
+        with collect_into(obstacles):
+            require_sandbox(settings.bundles, offer)
     with collect_into(obstacles):
         require_bundle_allowed(settings, offer, plan)
     if find_data_owner(offer, plan, me):

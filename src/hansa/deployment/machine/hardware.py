@@ -52,8 +52,11 @@ async def probe_launcher(
     Only the node may write to its home, so any other process passes an empty ``scratch_home`` for the exchange folder.
 
     Raises:
-        OSError: the launcher fails or takes too long.
+        OSError: the launcher lacks its sandbox, fails or takes too long.
     """
+    if reason := await asyncio.to_thread(settings.bundles.explain_missing_sandbox):
+        raise OSError(reason)
+
     options = settings.data[data].options if data in settings.data else {}
     with tempfile.TemporaryDirectory(prefix="hansa-", ignore_cleanup_errors=True) as scratch:
         request = Request(

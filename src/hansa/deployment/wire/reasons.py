@@ -19,6 +19,13 @@ NO_SANDBOX: Final = (
     " this site out, or have its owner run the node on Linux or in WSL 2"
 )
 """The end of the reason for which a node on Windows refuses a plan with code."""
+SANDBOX_REQUIRED: Final = "this node runs submitted code only in a sandbox"
+"""The beginning of the reason for which any other node refuses a bundle that it cannot confine."""
+
+
+def is_missing_sandbox(obstacle: object) -> bool:
+    """Return whether a node refuses a plan's code because it has no sandbox."""
+    return str(obstacle).startswith(SANDBOX_REQUIRED) or str(obstacle).endswith(NO_SANDBOX)
 
 
 def format_aside(reason: str) -> str:

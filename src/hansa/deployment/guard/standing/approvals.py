@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from hansa.config import registry
 from hansa.deployment.audit_log.writer import AuditLog
-from hansa.deployment.bundles.admission import explain_unconfined
 from hansa.deployment.guard.offer_checks import select_policy
 from hansa.deployment.guard.standing.owner_messages import ApproveStanding
 from hansa.deployment.guard.standing.settings import (
@@ -166,7 +165,7 @@ class StandingApprovals:
         """Return why the node's settings allow no standing approval for an offer; empty if they allow one."""
         if select_policy(self._settings(), offer, self._runs.described(offer.run)).approvers:
             return "this node's approvers sign each run"
-        return explain_unconfined(self._settings().bundles)
+        return ""
 
     def _explain_gap(self, approval: StandingApproval, offer: Offer) -> str:
         """Return why an approval does not cover an offer of its submitter and dataset; empty if it does."""

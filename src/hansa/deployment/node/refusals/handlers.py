@@ -23,7 +23,13 @@ from hansa.deployment.node.refusals.messages import AcceptChange, AdmitRun, Prop
 from hansa.deployment.node.refusals.proposal import is_negotiable, propose_edit
 from hansa.deployment.wire.api import Done
 from hansa.deployment.wire.packets import Offer
-from hansa.deployment.wire.reasons import DatasetNotBound, format_admit_command, split_refusal
+from hansa.deployment.wire.reasons import (
+    SANDBOX_REQUIRED,
+    DatasetNotBound,
+    Obstacle,
+    format_admit_command,
+    split_refusal,
+)
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, MessageRefused
 from hansa.plan.resolved import remove_marks, shorten
@@ -106,7 +112,7 @@ def _describe_refusal(node: Node, run: str) -> RefusedRun | None:
     obstacles = [] if plan is None else list_offer_obstacles(node.settings, offer, plan, node.name)
     if not obstacles:  # the settings alone do not say whether other reasons, such as a spent budget, still hold
         recorded = split_refusal(code, str(code))
-        obstacles = [each for each in recorded if not (is_negotiable(each, offer) or isinstance(each, DatasetNotBound))]
+        obstacles = [each for each in recorded if not _follows_from_settings(each, offer)]
     if not obstacles:
         return None
 
@@ -120,6 +126,12 @@ def _describe_refusal(node: Node, run: str) -> RefusedRun | None:
         purpose=plan.statement.purpose if plan and plan.statement else None,
         reasons=tuple(map(str, obstacles)),
     )
+
+
+def _follows_from_settings(obstacle: Obstacle, offer: Offer) -> bool:
+    """Return whether :func:`list_offer_obstacles` would report a recorded obstacle if it still held."""
+    lacked_sandbox = str(obstacle).startswith(SANDBOX_REQUIRED)
+    return lacked_sandbox or is_negotiable(obstacle, offer) or isinstance(obstacle, DatasetNotBound)
 
 
 def _read_plan(node: Node, run: str) -> Described | None:

@@ -123,7 +123,7 @@ def check_hardware(home: Path, settings: NodeSettings) -> Iterator[Diagnostic]:
         yield Diagnostic("warning", "GPUs", warning)
 
     yield _probe_hardware(home, settings, of_launcher=False)
-    if settings.bundles.enabled and not WINDOWS:
+    if settings.bundles.enabled and not WINDOWS and not settings.bundles.explain_missing_sandbox():
         yield _probe_hardware(home, settings, of_launcher=True)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from hansa._installation import join_command
-from hansa.config.sandbox import find_sandbox_problem
+from hansa.config.sandbox import NEEDS_LINUX, NOT_INSTALLED, find_sandbox_problem
 from hansa.core.platforms import WINDOWS
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.operations.doctor.diagnostic import Diagnostic
@@ -18,6 +18,10 @@ _PROFILE: Final = "bwrap.apparmor"
 _APPARMOR_RESTRICTION: Final = Path("/proc/sys/kernel/apparmor_restrict_unprivileged_userns")
 _APPARMOR_SYMPTOMS: Final = ("Failed RTM_NEWADDR", "setting up uid map: Permission denied")
 """What bubblewrap prints if it may create a user namespace, but has no capabilities in it."""
+_NAMESPACE_ADVICE: Final = (
+    "a Docker container allows user namespaces only with --security-opt seccomp=unconfined, apparmor=unconfined and"
+    " systempaths=unconfined. A host needs a value above 0 in: sysctl user.max_user_namespaces"
+)
 
 
 def check_launcher(bundles: BundleSettings) -> Iterator[Diagnostic]:
@@ -31,17 +35,25 @@ def check_launcher(bundles: BundleSettings) -> Iterator[Diagnostic]:
         yield Diagnostic("warning", "bundles", text)
         return
 
-    sandbox = bundles.choose_launcher().sandbox
-    wants_sandbox = bundles.launcher is None or sandbox is not None
-    is_confined = wants_sandbox and not find_sandbox_problem()
-    yield Diagnostic("ok" if is_confined else "warning", "bundles", bundles.describe_confinement())
+    if reason := bundles.explain_missing_sandbox():
+        yield Diagnostic("warning", "bundles", reason)
+        yield from _advise_on_namespaces(find_sandbox_problem())
+        return
 
-    if wants_sandbox and not is_confined and _suspects_apparmor(find_sandbox_problem()):
-        yield Diagnostic("warning", "bundles", _advise_profile())
+    sandbox = bundles.choose_launcher().sandbox
+    yield Diagnostic("warning" if sandbox is None else "ok", "bundles", bundles.describe_confinement())
 
     for path in () if sandbox is None else sandbox.read:
         if not os.path.exists(path):
             yield Diagnostic("warning", "bundles", f"the launcher's sandbox lists {path}, which does not exist")
+
+
+def _advise_on_namespaces(problem: str) -> Iterator[Diagnostic]:
+    """Yield how to allow the user namespaces that bubblewrap needs, if they are or will be the obstacle."""
+    if _suspects_apparmor(problem):
+        yield Diagnostic("warning", "bundles", _advise_profile())
+    if problem not in (NEEDS_LINUX, NOT_INSTALLED):
+        yield Diagnostic("warning", "bundles", _NAMESPACE_ADVICE)
 
 
 def _suspects_apparmor(problem: str) -> bool:
