@@ -67,6 +67,34 @@ def test_training_gives_the_run_of_a_simulation(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_fetched_folders_are_private(tmp_path: Path) -> None:
+    shared = tmp_path / "shared"
+    for name in ("", "empty", "empty too", "used", ".interrupted.fetching"):
+        (shared / name).mkdir()
+        (shared / name).chmod(0o755)
+    (shared / "used" / "notes.txt").touch()
+    (shared / ".interrupted.fetching" / "stale.csv").touch()
+
+    def cell(fed: Federation) -> None:
+        job = fed.submit(PLAN)
+        run = job.result(folder=shared / "new")
+        job.fetch(shared / "empty")
+        job.fetch(shared / "interrupted")
+        run.save(shared / "saved")
+        run.save(shared / "empty too")
+        for write in (job.fetch, run.save):
+            with pytest.raises(hs.errors.ConfigError, match="already exists"):
+                write(shared / "used")
+
+    use_federation(tmp_path, cell)
+
+    modes = {folder.name: folder.stat().st_mode & 0o777 for folder in (shared, *shared.iterdir())}
+    private = dict.fromkeys(("new", "empty", "interrupted", "saved", "empty too"), 0o700)
+    assert modes == {**private, "shared": 0o755, "used": 0o755}
+    assert not (shared / "interrupted" / "stale.csv").exists()
+
+
+@pytest.mark.slow
 def test_query_gives_the_answer_of_a_simulation(tmp_path: Path) -> None:
     def cell(fed: Federation) -> None:
         for query in (Statistics(columns=("age",)), Histogram(column="dose", edges=(-9.0, 0.0, 9.0))):

@@ -24,6 +24,7 @@ from hansa.core.examples import Examples
 from hansa.core.message import Message, decode
 from hansa.core.metric_names import parse_metric_name
 from hansa.core.params import Params
+from hansa.core.platforms import make_private_folder
 from hansa.core.plurals import format_count
 from hansa.core.services import Service
 from hansa.data.signature.signature import Signature
@@ -334,7 +335,7 @@ class RemoteRun(RunWithoutPartyRecords, NotAnEstimator):
         return (self.saved.folder / "report.html").read_text(encoding="utf-8")
 
     def save(self, folder: str | Path) -> Path:
-        """Copy the run's files to a new folder, as ``hansa fetch`` writes them; a trailing ``-*`` becomes a run number.
+        """Copy the run's files to a new private folder, as ``hansa fetch`` does; a trailing ``-*`` becomes a run number.
 
         Raises:
             ConfigError: the folder is not empty, or cannot be written.
@@ -344,6 +345,8 @@ class RemoteRun(RunWithoutPartyRecords, NotAnEstimator):
             raise ConfigError(f"{target} already exists; choose another folder")
 
         try:
+            make_private_folder(target)
+            target.chmod(0o700)  # an empty folder may have existed
             shutil.copytree(self.saved.folder, target, dirs_exist_ok=True)
             if self.folder is None:  # Drawing figures would slow down every query, so a temporary folder has none.
                 write_answer_files(target)

@@ -40,6 +40,7 @@ def review_code(home: Path, run: str, save: Path | None, *, quiet: bool = False)
     if save is not None:
         try:
             Bundle.decode(pending.bundle).unpack(save)
+            save.chmod(0o500)  # like a fetched run, it is private to this user
         except OSError as error:
             raise ConfigError(f"--save-code: {save} cannot be created: {error.strerror}") from None
 

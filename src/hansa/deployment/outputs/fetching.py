@@ -12,7 +12,7 @@ from hansa.artifacts import result_table, saved_run
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.patterns.skipped_rounds import UNTRAINED
-from hansa.core.platforms import WINDOWS, replace_file
+from hansa.core.platforms import WINDOWS, make_private_folder, replace_file
 from hansa.core.tensor import Array
 from hansa.deployment.blocking import run_blocking
 from hansa.deployment.identity.credentials import Credentials
@@ -39,7 +39,7 @@ def fetch(
     unshared: Mapping[str, Mapping[str, Array]] = {},
     exports: bool = True,
 ) -> list[Path]:
-    """Write a run's files into ``folder`` atomically.
+    """Write a run's files into ``folder`` atomically. Only this user has access to the folder.
 
     Args:
         credentials: the caller's credentials.
@@ -62,7 +62,10 @@ def fetch(
         if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
             raise ConfigError(f"{folder} already exists; choose another with --out")
 
-        staging.mkdir(parents=True, exist_ok=True)
+        # A fetch that was killed may have left the folder behind, with other files and wider permissions.
+        if staging.exists():
+            shutil.rmtree(staging)
+        make_private_folder(staging)
 
         # The report shows the same figures as the exports, so it is rendered here if they are.
         with_exports = model and exports
