@@ -21,6 +21,7 @@ from hansa.deployment.guard.offer_checks import (
     require_listed_peers,
     select_policy,
 )
+from hansa.deployment.guard.other_sites import OtherSites, SiteHistory
 from hansa.deployment.guard.policy import importable
 from hansa.deployment.guard.policy.refusal import collect_into, refuse_if_any
 from hansa.deployment.guard.privacy_ledger import DataBudgets
@@ -69,6 +70,7 @@ class Examiner:
         self._sealed_channel = sealed_channel
         self._attested_hub = attested_hub
         self._budgets = budgets
+        self._sites = SiteHistory(name, runs, sealed_channel.read_fingerprints)
 
     async def examine(self, offer: Offer) -> None:
         """Store the description of an offer's plan, and check the offer. Stop early if it is withdrawn meanwhile.
@@ -137,6 +139,10 @@ class Examiner:
     def read_coordinator_key(self, offer: Offer) -> str:
         """Return the key fingerprint of the machine that runs an examined offer's driver; empty if it is this node."""
         return self._sealed_channel.read_fingerprints(offer.certificates).get(offer.hosts[DRIVER_ROLE], "")
+
+    def describe_other_sites(self, offer: Offer) -> OtherSites:
+        """Return the other sites of an examined offer."""
+        return self._sites.describe(offer, are_peers=bool(self._settings().policy.peers))
 
     def is_current(self, offer: Offer) -> bool:
         """Return whether an offer is still being examined; the hub may have ended the attempt and offered a new one."""

@@ -256,6 +256,7 @@ class Offers:
         assert described is not None and described.statement is not None  # a pending run has been examined
 
         facts = collect_facts(self._name, run, self._runs, self._settings(), self._budgets)
+        facts = structs.replace(facts, other_sites=self._examiner.describe_other_sites(offer))
         if described.driver:
             facts = structs.replace(facts, coordinator_key=self._examiner.read_coordinator_key(offer))
 

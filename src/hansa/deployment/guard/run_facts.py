@@ -10,6 +10,7 @@ from hansa.config.connection_strings import redact
 from hansa.data.site.binding import Binding
 from hansa.deployment.guard.ledger.freezing import describe_gaps
 from hansa.deployment.guard.offer_checks import find_data_owner, select_policy
+from hansa.deployment.guard.other_sites import OtherSites
 from hansa.deployment.guard.policy.budget_checks import bounds_persons
 from hansa.deployment.guard.policy.comparison import WeakerSetting, list_weaker_settings
 from hansa.deployment.guard.policy.profiles import describe_run_promise, has_open_sums
@@ -187,6 +188,7 @@ class RunFacts(msgspec.Struct, frozen=True):
         requires_release: whether the result waits until this node's owner releases it.
         differs_from_model: whether a model is on either side of one of the differences in ``budget``.
         is_model_compared: whether the node has compared the rows of the run's model with those of the related run.
+        other_sites: the other nodes of the run, and which of them are new to this one.
     """
 
     node: str
@@ -218,6 +220,7 @@ class RunFacts(msgspec.Struct, frozen=True):
     differs_from_model: bool = False
     is_model_compared: bool = False
     other_trained_run: str = ""
+    other_sites: OtherSites = OtherSites()
 
     @property
     def has_new_data(self) -> bool:

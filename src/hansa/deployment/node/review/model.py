@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeAlias, final
+from typing import Final, Literal, TypeAlias, final
 
 from hansa.core.escaping import unmistakable
 from hansa.core.plurals import format_count
@@ -13,6 +13,8 @@ from hansa.deployment.identity.names import HUB
 
 Tone: TypeAlias = Literal["", "good", "open", "bad"]
 """Neutral, a formal guarantee, a caution, or a missing protection."""
+MAX_SHOWN_MACHINES: Final = 10
+"""The number of machines that a sentence names. It counts the rest, so that the first screen stays short."""
 
 
 @final
@@ -55,11 +57,13 @@ def name_machines(role: RoleFacts) -> str:
     >>> name_machines(RoleFacts(("hub",), 0, False)), name_machines(RoleFacts((), 2, True))
     ('the hub', '2 other sites, which the hub does not name')
     """
-    names = ["the hub" if name == HUB else unmistakable(name) for name in role.machines]
-    if not role.unnamed:
+    shown = role.machines[:MAX_SHOWN_MACHINES]
+    names = ["the hub" if name == HUB else unmistakable(name) for name in shown]
+    n_further = role.unnamed + len(role.machines) - len(shown)
+    if not n_further:
         return join_words(names)
 
-    unnamed = format_count(role.unnamed, "other site")
+    unnamed = format_count(n_further, "other site")
     if not names:
         return f"{unnamed}, which the hub does not name"
     return join_words([*names, unnamed])

@@ -23,6 +23,7 @@ from hansa.deployment.node.review.definitions import describe_optional_columns
 from hansa.deployment.node.review.guarantee import explain_epsilons
 from hansa.deployment.node.review.model import Item, Section, as_sentence, escape, name_machines
 from hansa.deployment.node.review.sections import SITE_COLUMN, review_run
+from hansa.deployment.node.review.sites import summarize_sites
 from hansa.privacy.claims import has_distributed_noise
 from hansa.privacy.query_text import format_study
 from hansa.privacy.statement_record import HUB_OPERATOR, Statement
@@ -45,7 +46,7 @@ def split_review(request: PendingRun) -> tuple[list[Section], list[Section]]:
     risks = [Item("Also", points=tuple(others))] if others else []
     risks += [*_collect_warnings(sections), *_describe_protection(statement, facts, sections)]
     overview = [
-        _summarize_request(sections["who"], statement),
+        _summarize_request(sections["who"], statement, facts),
         Section("why", "Why", quote_purpose(statement.purpose)),
         replace(sections["data"], items=tuple(_summarize_data(facts))),
         flows.summarize_outflow(statement, facts, unmistakable(request.submitter)),
@@ -70,8 +71,8 @@ def quote_purpose(purpose: str) -> str:
     return f'The submitter writes: "{printable(words, len(words))}"'
 
 
-def _summarize_request(section: Section, statement: Statement) -> Section:
-    """Keep what the run computes and whose approval it has. A study's analyses are only counted."""
+def _summarize_request(section: Section, statement: Statement, facts: RunFacts) -> Section:
+    """Keep what the run computes, with which sites, and whose approval it has. A study's analyses are only counted."""
     labels = (
         "Query",
         "Method",
@@ -86,6 +87,7 @@ def _summarize_request(section: Section, statement: Statement) -> Section:
         "Waits for",
     )
     items = [item for item in section.items if item.label in labels and not item.tone]
+    items += summarize_sites(facts.other_sites)
 
     protocol = statement.settings.get("protocol", {})
     if protocol.get("days"):

@@ -26,6 +26,7 @@ from hansa.deployment.node.review.data_version import describe_version
 from hansa.deployment.node.review.definitions import describe_definitions
 from hansa.deployment.node.review.history import describe_history
 from hansa.deployment.node.review.model import Item, Section, as_sentence, escape
+from hansa.deployment.node.review.sites import describe_sites
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.errors import ConfigError
 from hansa.plan.role_options import find_party_options
@@ -98,6 +99,7 @@ def _describe_submission(request: PendingRun, statement: Statement, facts: RunFa
         items += _describe_subgroups(statement)
 
     items += _describe_participation(facts)
+    items += describe_sites(facts.other_sites)
     if facts.driver:
         items += _describe_evaluations(statement)
         items.append(_describe_coordinator(facts, unmistakable(request.submitter)))
