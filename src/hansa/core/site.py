@@ -26,6 +26,8 @@ from hansa.errors import ResumeError
 COMPARISON_FOLDER: Final = "comparisons"
 """The folder of a node's home with its owner's comparisons with training alone, by run."""
 SIGNATURE_FOLDER: Final = "signatures"
+SURVEY_FOLDER: Final = "surveys"
+"""The folder of a node's home with the surveys that it has sent for private setups, by run."""
 STATE_FOLDER: Final = "state"
 """The folder of all parties' sites, in a run folder or a machine's home."""
 LOG_FOLDER: Final = "logs"

@@ -1,6 +1,7 @@
 """One approval for several runs of a bundle, on nodes that otherwise ask about every run."""
 
 import asyncio
+import contextlib
 import json
 import re
 import time
@@ -22,6 +23,7 @@ from tests.config.project_files import write
 from tests.console.asgi_client import log_in
 from tests.deployment.bundles.projects import FEDAVG, start, submit
 from tests.deployment.federation import ANYTHING, DATA, drive
+from tests.deployment.hub.lifecycle.waiting_runs import stands_by
 
 pytestmark = pytest.mark.slow
 
@@ -150,6 +152,39 @@ def test_concurrent_runs_cannot_exceed_the_count(tmp_path, project, policy):
             (approval,) = node.offers.standing.list_current()
             assert len(approval.used) == 2
             assert {run for run in runs if node.runs.state(run) == "pending"} == set(runs) - set(approval.used)
+
+    drive(scenario())
+
+
+def test_only_a_run_that_has_started_stays_counted(tmp_path, project):
+    async def scenario():
+        async with start(tmp_path, policy=MANUAL) as fed:
+            node, other = fed.nodes.values()
+
+            async def end_unstarted(run, *, is_rejected):
+                await fed.until(lambda: stands_by(node, run) and other.runs.state(run) == "pending")
+                if is_rejected:
+                    other.offers.refuse(run, "")
+                else:
+                    fed.hub.runs.stop(run, "the test")
+                await fed.until(lambda: node.runs.state(run) == "ended")
+
+            first = await submit(fed, project)
+            await wait_for_owners(fed, first)
+            await handle_owner_request(node, ApproveStanding(first, runs=1))
+            await end_unstarted(first, is_rejected=True)
+            assert node.offers.standing.list_current()[0].used == ()
+            await end_unstarted(await submit(fed, project), is_rejected=False)
+
+            third = await submit(fed, project)
+            await fed.until(lambda: other.runs.state(third) == "pending")
+            other.offers.approve(third)
+            await fed.until(lambda: node.runs.began(third))
+            with contextlib.suppress(ConfigError):  # it may have completed
+                fed.hub.runs.stop(third, "the test")
+            await fed.until(lambda: node.runs.state(third) == "ended")
+
+            assert "all its runs are used" in await explain_request(fed, await submit(fed, project))
 
     drive(scenario())
 

@@ -66,10 +66,10 @@ def test_one_person_changes_no_name_shape_or_status(tmp_path, acceptances, learn
     drive(scenario())
 
     # Only the first site has that person.
-    described = [
-        (sent.shape, structs.replace(sent.schema, survey=UNSET), sent.schema.survey.levels) for sent in acceptances
-    ]
-    assert described == [described[0]] * len(SITES)
+    described = [(sent.shape, structs.replace(sent.schema, survey=UNSET)) for sent in acceptances]
+    assert described == [described[0]] * 2 * len(SITES)
+    levels = [sent.schema.survey.levels for sent in acceptances if sent.schema.survey]
+    assert levels == [levels[0]] * len(SITES)
 
     fetched = hs.read_run(tmp_path / "fetched")
     assert fetched.signature.features == ["born", "crp", "ward=day", "ward=icu", "ward=surgery"]

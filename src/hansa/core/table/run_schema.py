@@ -193,8 +193,8 @@ class RunSchema(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         variables: those among the features, or that these depend on; nil if there are none.
         is_float64: whether the model reads unrounded features, as trees do, whose thresholds are values of the rows.
         constants: in a site's answer to the hub, its constant columns, if any. A run's schema has none.
-        survey: in a site's first acceptance of a run with a private setup, its noisy release. The surveyed columns have
-            fixed stand-ins for their levels and scales.
+        survey: in a site's answer to a request for the survey of a private setup, its noisy release. In all its answers,
+            the surveyed columns have fixed stand-ins for their levels and scales.
         codebook: in the schema of such a run, the entries that the surveys gave.
     """
 

@@ -180,20 +180,24 @@ class ActiveRuns:
         self._connect_to_peers(offer, start)
 
     def _admit(self, offer: Offer, start: Start, described: Described) -> None:
-        """Check a run as it starts, charge its privacy budget, and fix the keys of its sealed messages.
+        """Check a run as it starts, fix the keys of its sealed messages, and charge its privacy budget.
 
         Raises:
             HansaError: this node cannot take part after all.
         """
-        require_as_offered(start, offer, self._name)
-        # The policy is checked again, because the run may start with fewer parties than were offered.
-        self._check_policy(offer, start, described)
+        self.require_may_start(offer, start, described)
+        self._sealed_channel.pin(offer.run, offer.certificates, self._runs.recalled(offer.run))
+        self._sealed_channel.bind(offer.run, start.epochs, plan=offer.digest)
 
+        # The charge comes last, so that a run which this node declines costs it nothing.
         if find_data_owner(offer, described, self._name):
             self._budgets.begin(offer, start, described.summary)
 
-        self._sealed_channel.pin(offer.run, offer.certificates, self._runs.recalled(offer.run))
-        self._sealed_channel.bind(offer.run, start.epochs, plan=offer.digest)
+    def require_may_start(self, offer: Offer, start: Start, described: Described) -> None:
+        """Raise a ``HansaError`` unless an accepted run may start with these parties, under the current settings."""
+        require_as_offered(start, offer, self._name)
+        # The policy is checked again, because the run may start with fewer parties than were offered.
+        self._check_policy(offer, start, described)
 
     def _check_policy(self, offer: Offer, start: Start, described: Described) -> None:
         """Raise a ``HansaError`` if the current settings do not allow a started run."""

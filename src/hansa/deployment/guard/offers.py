@@ -12,6 +12,9 @@ therefore has three phases:
    If a query's rows or parties nearly equal earlier ones, and the owner has not seen that, the run is pending again
    instead, which counts as a query too. Under ``hold_retraining``, the same holds for the rows of a model without DP.
 
+An acceptance only reserves. The survey of a private setup costs privacy budget for good, so it is no part of the acceptance:
+the hub requests it once all sites have accepted (``surveys.py``).
+
 A run passes through these states at its node. Those marked with ``*`` occupy one of the node's run *slots*. There are
 ``[limits] max_concurrent_runs`` for queries without code, and as many for all other runs, so no query waits for a training::
 
@@ -43,10 +46,11 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, final
 
-from msgspec import UNSET, structs
+from msgspec import UNSET, UnsetType, structs
 
 from hansa.core.codes import Code
 from hansa.core.embedding_progress import watch_progress
+from hansa.core.table.column_survey import Survey
 from hansa.core.table.run_schema import RunSchema
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
@@ -65,6 +69,7 @@ from hansa.deployment.guard.release.checks import needs_hold
 from hansa.deployment.guard.run_facts import RunFacts, collect_facts, covers_persons
 from hansa.deployment.guard.standing.approvals import StandingApprovals
 from hansa.deployment.guard.standing.owner_messages import ApproveStanding
+from hansa.deployment.guard.surveys import Surveys
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
@@ -73,7 +78,7 @@ from hansa.deployment.store.tables.bundles import StandingApproval
 from hansa.deployment.store.tables.node_runs import NodeRun
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.data_shape import DataShape
-from hansa.deployment.wire.packets import Answer, Offer, Standby
+from hansa.deployment.wire.packets import Answer, Offer, RequestSurvey, Standby, Start
 from hansa.deployment.wire.plan_summary import looks_like_query
 from hansa.deployment.wire.reasons import (
     AwaitingApproval,
@@ -85,6 +90,7 @@ from hansa.deployment.wire.reasons import (
     StateOutdated,
 )
 from hansa.deployment.wire.releases import Hold
+from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, HansaError, PolicyRefused
 from hansa.plan.resolved import shorten
 from hansa.privacy.statement import Statement
@@ -95,6 +101,7 @@ _APPROVAL_PATIENCE: Final = 15.0
 """Seconds for which the answer to an approval waits for the data review; below the timeout of the owner's socket."""
 _MAX_AUDITED_HOSTS: Final = 16
 """Maximum number of parties whose machine the audit record of an offer names."""
+_NO_SURVEY: Final = "the node has no survey to send for this run; submit the plan as a new run"
 
 
 @final
@@ -162,6 +169,8 @@ class Offers:
         clock: returns the POSIX time.
         spawn: runs an awaitable as a background task.
         fetch_checkpoints: gets an approved run's pretrained models, and returns why it must be refused instead.
+        surveys: charges and keeps the surveys of private setups.
+        require_may_start: raises a ``HansaError`` if the node would decline a start of an accepted run.
     """
 
     def __init__(
@@ -181,8 +190,12 @@ class Offers:
         spawn: Callable[[Awaitable[Any]], None],
         *,
         fetch_checkpoints: Callable[[Offer], Awaitable[str]],
+        surveys: Surveys,
+        require_may_start: Callable[[Offer, Start, Described], None],
     ) -> None:
         self._fetch_checkpoints = fetch_checkpoints
+        self._surveys = surveys
+        self._require_may_start = require_may_start
         self._name = name
         self._settings = settings
         self._examiner = examiner
@@ -454,9 +467,51 @@ class Offers:
             self._runs.set_state(run, "approved")
         self.consider_next()
 
+    def send_survey(self, request: RequestSurvey) -> None:
+        """Answer an accepted run again with the survey of its private setup, or refuse it if that may not leave."""
+        if self._runs.attempt(request.run) != request.attempt or self._runs.state(request.run) != "accepted":
+            return
+
+        offer = self._runs.offer(request.run)
+        refusal = self._find_survey_refusal(offer, request)
+        survey = None if refusal else self._release_survey(offer)
+        if survey is not None:
+            self._answer(offer, "accepted", "", survey=survey)
+            return
+
+        refusal = refusal or _NO_SURVEY
+        self._audit.append("refused", run=offer.run, reason=str(refusal))
+        self._answer(offer, "refused", refusal)
+        self.consider_next()
+
+    def _find_survey_refusal(self, offer: Offer, request: RequestSurvey) -> Code | str:
+        """Return why the node would not start a run now, so that it pays for no survey in vain; empty if it would."""
+        described = self._runs.described(offer.run)
+        assert described is not None  # an accepted run has been examined
+
+        start = Start(request.run, request.attempt, request.roles, others=request.others)
+        try:
+            self._require_may_start(offer, start, described)
+            self._budgets.require_budget(offer, described.summary)
+        except HansaError as error:
+            return _to_reason(error)
+        return ""
+
+    def _release_survey(self, offer: Offer) -> Survey | None:
+        """Charge and return a run's survey; None if the run has none on this node, or the one that it paid for is lost."""
+        review = self._runs.review(offer.run)
+        described = self._runs.described(offer.run)
+        if review is None or review.shared is None or review.shared.survey is UNSET or described is None:
+            return None
+
+        expense = described.summary.expense
+        assert expense is not None  # only a plan with a privacy budget has a private setup
+        return self._surveys.release(offer, expense, review.shared.survey)
+
     def consider_next(self) -> None:
         """Give the free run slots to the waiting runs, oldest first, and keep the data reviews of the pending ones going."""
         self._cancel_obsolete_reviews()
+        self.standing.return_unstarted()
 
         used_slots = Counter(map(self._find_slot_kind, self._list_slot_holders()))
         for run in self._runs.all(("approved", "offered")):
@@ -767,16 +822,12 @@ class Offers:
         is_vertical = sum(role.owns for role in described.roles.values()) > 1
         return shape.without_encoding() if is_vertical else shape
 
-    def _disclose_schema(self, offer: Offer) -> RunSchema | None:
-        """Return what an acceptance says of the table's columns, and charge the survey in it, if that leaves."""
-        review = self._runs.review(offer.run)
-        described = self._runs.described(offer.run)
-        if review is None or review.shared is None or described is None:
+    def _disclose_schema(self, run: str, survey: Survey | UnsetType) -> RunSchema | None:
+        """Return what an acceptance says of the table's columns. It has the charged ``survey``, and never the review's."""
+        review = self._runs.review(run)
+        if review is None or review.shared is None:
             return None
-
-        if review.shared.survey and not self._budgets.charge_survey(offer, described.summary):
-            return structs.replace(review.shared, survey=UNSET)
-        return review.shared
+        return structs.replace(review.shared, survey=survey)
 
     def _disclose_version(self, run: str) -> str:
         """Return the version of a run's data as the hub may see it; empty if the node holds no data for the run."""
@@ -796,8 +847,8 @@ class Offers:
         self._runs.holds.put(offer.run, Hold(self._name))
         return True
 
-    def _answer(self, offer: Offer, verdict: str, reason: Code | str) -> None:
-        """Store a verdict and send it to the hub."""
+    def _answer(self, offer: Offer, verdict: str, reason: Code | str, *, survey: Survey | UnsetType = UNSET) -> None:
+        """Store a verdict and send it to the hub, with a ``survey`` that has been charged."""
         self._set_state(offer.run, verdict, reason)
         if verdict == "pending":
             self.on_pending(offer.run)
@@ -806,7 +857,7 @@ class Offers:
         address = self._address()
         advertised = "" if address is None else str(address)
         shape = self._disclose_shape(offer.run) if verdict == "accepted" else None
-        schema = self._disclose_schema(offer) if verdict == "accepted" else None
+        schema = self._disclose_schema(offer.run, survey) if verdict == "accepted" else None
         holds_result = verdict == "accepted" and self._record_hold(offer)
 
         sentence = str(reason)

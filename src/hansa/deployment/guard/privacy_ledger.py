@@ -2,8 +2,8 @@
 
 A run reserves its full privacy cost when the node accepts it, except while it is on standby. Each answer is counted in
 the same transaction that releases it, so after a crash every released answer has been counted exactly once. The unused
-part of a reservation is refunded when the run ends, unless it started and its epsilon relies on secret cohorts. The
-survey of a private setup leaves with the acceptance, so its part is never refunded. Runs
+part of a reservation is refunded when the run ends, unless it started and its epsilon relies on secret cohorts. A
+private setup is the first step of its run, and stays charged once the survey has left (``surveys.py``). Runs
 without a budget are recorded too: no epsilon covers them, and every total says so.
 
 The package :mod:`hansa.deployment.guard.ledger` keeps these counts true after a restore or the loss of a file.
@@ -30,7 +30,7 @@ from hansa.deployment.guard.ledger.query_history import QueryHistory
 from hansa.deployment.guard.policy import Policy, check_privacy
 from hansa.deployment.machine.supervisor import RunSpec
 from hansa.deployment.store import Database, NodeRunTable
-from hansa.deployment.wire.charges import Charge, make_charge, make_refusal_charge
+from hansa.deployment.wire.charges import make_charge, make_refusal_charge
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.privacy.renyi_filter import RELATIONS, Expense, compose_deltas, find_relation, lifetime, list_charges
@@ -177,17 +177,6 @@ class DataBudgets:
             self._table.reserve(offer.run, offer.data, plan.expense, started=False)
             self._table.close_last_answer(offer.run)  # a hub could offer an attempt again that the node has forgotten
             self.update_accounts()  # a node without limits keeps no accounts before its first reservation
-
-    def charge_survey(self, offer: Offer, plan: PlanSummary) -> bool:
-        """Charge the survey of a private setup for good, and return whether it may leave.
-
-        Each data review draws new noise, and a hub can have a run accepted any number of times. So only the first may.
-        """
-        if not plan.has_private_setup or self._table.get_started(offer.run) is not None:
-            return False
-
-        self.ledger.charge(offer.run, Charge(offer.data, plan.expense))
-        return True
 
     def count_refusal(self, offer: Offer) -> None:
         """Count a run that is refused because of the rows towards ``max_queries``, since the refusal is an answer too."""

@@ -16,7 +16,7 @@ from hansa.deployment.identity.names import HUB
 from hansa.deployment.store import ACTIVE, Database, Mailbox, MemberTable, Record, RunTable, Seat
 from hansa.deployment.store.tables.participations import ParticipationTable
 from hansa.deployment.wire import packets
-from hansa.deployment.wire.charges import History, Participation, ReadHistory, make_charge, make_refusal_charge
+from hansa.deployment.wire.charges import Charge, History, Participation, ReadHistory, make_charge, make_refusal_charge
 from hansa.deployment.wire.packets import End, Start
 
 _MAX_PAGE_BYTES: Final = 1 << 20
@@ -51,6 +51,12 @@ class NodeHistory:
             start = Start(record.run, record.attempt, plan.by_role(roster.parties), others=dict(roster.others))
             charge = make_charge(resolve_dataset(node, plan, request, hosts), plan.summary, start)
             self._table.add(node, record.run, record.attempt, charge)
+
+    def record_survey(self, record: Record, node: str, seats: Sequence[Seat]) -> None:
+        """Record that a node was asked for its survey, with which it enters the run in its ledger."""
+        hosts = {seat.party: seat.host for seat in seats}
+        data = resolve_dataset(node, record.described, request_of(record), hosts)
+        self._table.add(node, record.run, record.attempt, Charge(data, record.described.summary.expense))
 
     def record_refusal(self, record: Record, node: str, data: str) -> None:
         """Record that a node has refused a run because of the rows of ``data``, which it counts as a query."""

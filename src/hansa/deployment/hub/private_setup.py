@@ -1,4 +1,4 @@
-"""The hub's part in a private setup: it turns the surveys in the nodes' acceptances into the run's codebook."""
+"""The hub's part in a private setup: it turns the nodes' surveys into the run's codebook."""
 
 from __future__ import annotations
 
@@ -15,19 +15,16 @@ from hansa.data.signature.from_schema import build_signature
 from hansa.data.signature.learned_schema import apply_codebook
 from hansa.deployment.store import Record
 from hansa.deployment.wire.data_shape import DataShape, with_encoding
-from hansa.errors import DataError
 from hansa.privacy.setup.codebook import learn_codebook, require_same_classes
 
 
 def learn_from_surveys(record: Record, schemas: Mapping[str, RunSchema]) -> dict[str, LearnedEntry]:
-    """Return the codebook of a run that is about to start for the first time.
+    """Return the codebook of a run that is about to start for the first time, from schemas that have their surveys.
 
     Raises:
         DataError: the surveys do not suffice.
     """
     surveys = {node: schema.survey for node, schema in schemas.items() if schema.survey is not UNSET}
-    if not surveys:
-        raise DataError("the sites answered the private setup in an earlier attempt, and do so only once in a run")
 
     plan = tables_of(record.described.plan)
     target = plan.get("target", "")  # a plan with several targets has none of them surveyed

@@ -9,7 +9,8 @@ or "pending" while the node is busy or awaits its owner's approval. A run passes
 3. ``_decide`` closes the window, and starts or fails the run. If the run cannot start without a pending node, it waits up
    to ``[limits] approval_timeout``, and decides again on each further answer.
 4. The parties' schemas are merged; see :mod:`.schema_agreement`.
-5. If the plan has input model files, a *dry run* checks them before ``_start`` tells the parties.
+5. If the plan has a private setup, ``_request_surveys`` calls up the nodes for their surveys, and the hub decides again.
+6. If the plan has input model files, a *dry run* checks them before ``_start`` tells the parties.
 
 A node that accepts *holds* one of its run slots. While the run waits for a person, such nodes are put *on standby* to
 free the slot, and are later *called up* to accept again; see :mod:`.lifecycle.slots`.
@@ -61,6 +62,7 @@ from hansa.deployment.wire.packets import (
     Answer,
     End,
     Offer,
+    RequestSurvey,
     Standby,
     Start,
     sentence,
@@ -507,9 +509,41 @@ class Joining:
         for finding in findings:
             self._run_events.record(record.run, events.SitesDiffer(sentence(finding)))
         if cause:
-            remedy = "the owner edits the dataset's table in node.toml, keeping any person column; then submit again"
-            self._end(record.run, failed("joining", sentence(cause), "", remedy))
+            self._end(record.run, _explain_other_classes(cause))
         return not cause
+
+    def _request_surveys(self, record: Record, seats: list[Seat], nodes: Collection[str]) -> None:
+        """Ask ``nodes`` for their surveys, unless the run could not start with ``seats`` afterwards, and decide again.
+
+        A survey costs privacy budget for good, so this comes after all that can prevent the start and needs no survey.
+        """
+        run = record.run
+        cause, _ = schema_agreement.compare_meanings(self._run_events, record, seats)
+        if cause:
+            self._end(run, _explain_other_classes(cause))
+            return
+
+        offline = {host for host in find_held(seats) if not self._connected(host)}
+        if offline:
+            self._set_standby(record, offline, waiting=True)
+            self._decide(run)
+            return
+
+        starts = self._build_starts(record, seats)
+        for node in nodes:
+            self._table.set_reason(run, node, str(CalledUp()), code=CalledUp())
+            self._node_history.record_survey(record, node, seats)
+            self._run_events.send(node, RequestSurvey(run, record.attempt, starts[node].roles, starts[node].others))
+
+        self._extend_wait(run)
+        self._decide(run)
+
+    def _extend_wait(self, run: str) -> None:
+        """Leave a run at least one join window, so that it does not expire while its surveys are on their way."""
+        record = self._run_events.get(run)
+        shortfall = self._window(record) - self._measure_approval_time(record, self._run_events.clock())
+        if shortfall > 0 and record.started is not None:
+            self._table.set(run, started=record.started + shortfall)
 
     def _is_willing(self, seat: Seat) -> bool:
         """Return whether a seat's machine holds a slot for the run, or is on standby and could be called up."""
@@ -549,7 +583,7 @@ class Joining:
     def _agree_on_schema(self, record: Record, seats: list[Seat]) -> list[Seat] | None:
         """Store the schema of a run that is about to start, and return its seats with the shape that the schema gives.
 
-        Returns None if the run cannot start with these parties, and has then decided on it again or ended it.
+        Returns None if the run cannot start with these parties, or not yet, and has then decided on it again or ended it.
         """
         outcome = self._compare_data(record, seats, is_final=True)
         if outcome.mismatches:  # a party that tipped the earlier comparison has accepted, but does not take part
@@ -571,6 +605,10 @@ class Joining:
                     record.run, failed("joining", cause, "", "no privacy budget was spent; submit the plan again")
                 )
                 return None
+
+        if outcome.unsurveyed:
+            self._request_surveys(record, seats, outcome.unsurveyed)
+            return None
 
         self._run_events.data_versions.keep_schema(record.run, outcome.schema)
         if outcome.shape is None:
@@ -610,6 +648,8 @@ class Joining:
         # The accepted seats of a running run are its parties, so an acceptance without a held slot is withdrawn.
         late = [seat for seat in self._table.seats(run) if not is_held(seat) and seat.answer != "refused"]
         for seat in late:
+            if is_called_up(seat):  # it must not pay for a survey that comes too late
+                self._run_events.withdraw(seat.host, run)
             if seat.answer == "accepted":
                 self._table.set_answer(run, seat.host, "", "it was offline when the run started")
 
@@ -703,6 +743,12 @@ class Joining:
         members = [self._members.get(name) for name in dict.fromkeys(hosts.values())]
         certificates = {member.name: member.certificate.decode() for member in members if member is not None}
         return {**certificates, HUB: self._certificate().decode()}
+
+
+def _explain_other_classes(cause: str) -> Ending:
+    """Return the end of a run whose sites seem to code the outcome differently."""
+    remedy = "the owner edits the dataset's table in node.toml, keeping any person column; then submit again"
+    return failed("joining", sentence(cause), "", remedy)
 
 
 def _extend_offer(offer: Offer, lineage: dict[str, str], bundle: bytes) -> Offer:

@@ -18,7 +18,7 @@ from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Event, Submit
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.events import EventCode
-from hansa.deployment.wire.packets import Absences, End, Offer, Standby, Start
+from hansa.deployment.wire.packets import Absences, End, Offer, RequestSurvey, Standby, Start
 from hansa.deployment.wire.worker_messages import Described
 
 
@@ -100,6 +100,7 @@ class RunEvents:
         | Start
         | End
         | Standby
+        | RequestSurvey
         | Absences
         | packets.PauseClocks
         | packets.PauseState
@@ -109,16 +110,17 @@ class RunEvents:
         self._mailbox.put_control(machine, packets.control(message))
 
     def withdraw(self, machine: str, run: str) -> None:
-        """Withdraw a finished run's queued ``Offer`` and ``Start`` messages to a machine.
+        """Withdraw the queued ``Offer``, ``RequestSurvey`` and ``Start`` of a run that is over for a machine.
 
         ``End`` stays queued, because the machine may already have received the earlier messages.
         """
+        kinds = (Offer, RequestSurvey, Start)
 
         def stale(frame: bytes) -> bool:
-            message = decode(frame, (Offer, Start), packets.MAX_PACKET)
-            return isinstance(message, Offer | Start) and message.run == run
+            message = decode(frame, kinds, packets.MAX_PACKET)
+            return isinstance(message, kinds) and message.run == run
 
-        self._mailbox.withdraw(machine, [Offer.tag, Start.tag], stale)
+        self._mailbox.withdraw(machine, [kind.tag for kind in kinds], stale)
 
     def forget(self, run: str) -> None:
         """Delete a finished run, and wake its readers."""

@@ -56,6 +56,7 @@ class Outcome(NamedTuple):
         mismatches: why a node's data does not fit the others', by node.
         is_withheld: whether a node's settings keep the names of columns or of declared categories from the hub.
         setup_failure: why the surveys of a private setup give no codebook; empty if they do.
+        unsurveyed: the nodes whose surveys a private setup still needs. Until it has them, the schema has stand-ins.
     """
 
     schema: RunSchema | None
@@ -63,6 +64,7 @@ class Outcome(NamedTuple):
     mismatches: Mapping[str, str]
     is_withheld: bool = False
     setup_failure: str = ""
+    unsurveyed: tuple[str, ...] = ()
 
 
 def compare_data(
@@ -143,12 +145,16 @@ def _merge_after_setup(
     *,
     is_final: bool,
 ) -> Outcome:
-    """Merge the schemas of a run with a private setup. Until its parties are final, their stand-ins are compared."""
+    """Merge the schemas of a run with a private setup. Until it has all surveys, the stand-ins are compared."""
     codebook = UNSET if earlier is None else earlier.codebook
     if codebook is UNSET:
         provisional = _merge_schemas(*private_setup.complete_reports(schemas, shapes, {}), None, keeps_scales=False)
         if provisional.mismatches or not is_final:
             return provisional
+
+        unsurveyed = tuple(node for node, schema in schemas.items() if schema.survey is UNSET)
+        if unsurveyed:
+            return provisional._replace(unsurveyed=unsurveyed)
 
         try:
             codebook = private_setup.learn_from_surveys(record, schemas)

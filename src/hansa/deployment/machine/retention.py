@@ -20,7 +20,7 @@ from typing import Final, final
 
 import msgspec
 
-from hansa.core.site import COMPARISON_FOLDER, LOG_FOLDER, SIGNATURE_FOLDER, STATE_FOLDER
+from hansa.core.site import COMPARISON_FOLDER, LOG_FOLDER, SIGNATURE_FOLDER, STATE_FOLDER, SURVEY_FOLDER
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.process.background import report_failure, reporting, spawn
 from hansa.deployment.process.logs import Log
@@ -32,7 +32,7 @@ RETRY_DELAY: Final = 1.0
 """Seconds until the next sweep if the last one met a backup, or left expired runs."""
 MAX_RUNS_PER_SWEEP: Final = 100
 """Maximum number of runs deleted per sweep, since a sweep blocks all other requests."""
-RUN_FOLDERS: Final = (STATE_FOLDER, LOG_FOLDER, SIGNATURE_FOLDER, COMPARISON_FOLDER)
+RUN_FOLDERS: Final = (STATE_FOLDER, LOG_FOLDER, SIGNATURE_FOLDER, SURVEY_FOLDER, COMPARISON_FOLDER)
 """The folders of a home that have a subfolder for each run."""
 _RUN: Final = re.compile(r"[0-9a-f]{16}")
 

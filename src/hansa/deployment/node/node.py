@@ -40,6 +40,7 @@ from hansa.deployment.guard.offers import Offers
 from hansa.deployment.guard.policy.comparison import list_relaxed_settings
 from hansa.deployment.guard.privacy_ledger import DataBudgets
 from hansa.deployment.guard.sealed_channel import SealedChannel
+from hansa.deployment.guard.surveys import Surveys
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.identity.credentials import Credentials
@@ -89,7 +90,7 @@ from hansa.deployment.wire.packets import (
     Start,
     Welcome,
 )
-from hansa.deployment.wire.worker_messages import Ready
+from hansa.deployment.wire.worker_messages import Described, Ready
 from hansa.errors import (
     HansaError,
     IdentityError,
@@ -346,6 +347,8 @@ class Node:
         )
         self.offers = Offers(
             fetch_checkpoints=checkpoints.fetch,
+            surveys=Surveys(home, self.budgets.ledger),
+            require_may_start=self._require_may_start,
             name=self.name,
             settings=lambda: self.settings,
             examiner=examiner,
@@ -433,6 +436,9 @@ class Node:
 
     def _check_changed_rows(self, spec: RunSpec, ready: Ready) -> None:
         self.active_runs.check_changed_rows(spec, ready)
+
+    def _require_may_start(self, offer: Offer, start: Start, described: Described) -> None:
+        self.active_runs.require_may_start(offer, start, described)
 
     def _get_target(self, data: str) -> str:
         """Return a dataset's target column; empty if the node does not bind the dataset."""
@@ -881,6 +887,7 @@ class Node:
         elif isinstance(message, Start):
             if self.runs.attempt(message.run) == message.attempt and self.runs.state(message.run) == "accepted":
                 self.runs.keep_start(message, self.clock())
+                self.offers.standing.note_start(message.run)
                 self.active_runs.begin(message.run)
         elif isinstance(message, End):
             if self.runs.attempt(message.run) == message.attempt:
@@ -889,6 +896,8 @@ class Node:
                 self.offers.consider_next()
         elif isinstance(message, Standby):
             self.offers.stand_by(message)
+        elif isinstance(message, packets.RequestSurvey):
+            self.offers.send_survey(message)
         elif isinstance(message, Absences):
             self.active_runs.note_absences(message)
         elif isinstance(message, packets.PauseClocks):

@@ -151,7 +151,7 @@ class ReadHistory(Message, frozen=True):
 
 
 class Participation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An attempt at a run that the hub has started with the node's data, or that the node refused because of its rows.
+    """An attempt at a run that the hub has started or surveyed with the node's data, or that the node refused for its rows.
 
     Args:
         number: increases along the list.

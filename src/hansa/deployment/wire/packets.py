@@ -431,6 +431,25 @@ class Standby(Message, frozen=True):
     waiting: bool
 
 
+class RequestSurvey(Message, frozen=True):
+    """Request for a node's survey, once nothing but a private setup keeps an accepted run from starting.
+
+    The node sends a new :class:`Answer`: an acceptance whose schema has the survey, or a refusal.
+
+    Args:
+        run, attempt: as in the offer.
+        roles, others: the parties with which the run is about to start, as in :class:`Start`.
+    """
+
+    tag = "hansa.control.request-survey/1"
+    discloses = "that a run's parties have accepted it, and who they are"
+
+    run: RunName
+    attempt: Count
+    roles: dict[str, tuple[str, ...]]
+    others: dict[str, Parties] = {}
+
+
 MODEL_FILE: Final = "model-file"
 """The ``kind`` of a parcel in which the hub passes an uploaded model to a server on a node. Its ``sender`` is the input's name."""
 
@@ -700,6 +719,7 @@ TO_NODE: Final[tuple[type[Message], ...]] = (
     Start,
     End,
     Standby,
+    RequestSurvey,
     Absences,
     PauseClocks,
     PauseState,

@@ -70,7 +70,7 @@ class AwaitingApproval(Code, frozen=True, tag="awaiting-approval"):
         return f"hansa approve {self.run}"
 
 
-# Why a node that has accepted a run reserves no slot for it.
+# Why a run cannot start or continue with a node that has accepted it.
 
 
 @final
@@ -91,7 +91,7 @@ class Awaited(Code, frozen=True, tag="awaited"):
 
 @final
 class CalledUp(Code, frozen=True, tag="called-up"):
-    """The node was asked to renew its reservations, and has not answered yet."""
+    """The node was asked to renew its reservations or to send its survey, and has not answered yet."""
 
     def __str__(self) -> str:
         return "called up"

@@ -2,7 +2,7 @@
 
 ::
 
-    plan               each site, as it accepts      the hub, before the start      every party
+    plan               each site, once all accept    the hub, before the start      every party
     budget.py    ->    survey.py               ->    codebook.py              ->    reads its table with the result
 
 From then on, the run is the same as one whose plan had listed that codebook. :mod:`.ranges` and :mod:`.levels` are the two

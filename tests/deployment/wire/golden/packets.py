@@ -121,6 +121,8 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
                                    "epochs": {"hospital-b": "e3" * 16}, "others": {"client": 2}, "schema": SCHEMA}),
         ("hansa.control.end/1", {"run": RUN, "attempt": 1, "status": "failed", "cause": "no quorum"}),
         ("hansa.control.standby/1", {"run": RUN, "attempt": 1, "waiting": True}),
+        ("hansa.control.request-survey/1", {"run": RUN, "attempt": 1, "roles": {"client": ["hospital-a"], "server": ["server"]},
+                                            "others": {"client": 2}}),
         ("hansa.control.absences/1", {"run": RUN, "attempt": 1, "offline": ["hospital-b"], "gone": [], "round": 3}),
         ("hansa.control.pause-clocks/1", {"run": RUN, "attempt": 1}),
         ("hansa.control.pause-state/1", {"run": RUN, "attempt": 1, "is_paused": True, "is_suspended": False, "paused_seconds": 60}),

@@ -5,7 +5,8 @@ every setting of its plan. A free setting is recorded only by its kind of value.
 terms and the same version of the data.
 
 The terms are compared when an offer is examined, and again after its data review, which finds the version. Only then is the
-run counted. Nothing is awaited between that check and the count, so concurrent runs cannot exceed it.
+run counted. Nothing is awaited between that check and the count, so concurrent runs cannot exceed it. A run that ends before
+it starts has executed no code, so it is taken off the count again.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from hansa.deployment.guard.standing.settings import (
 )
 from hansa.deployment.identity.coordinator_names import to_policy_name
 from hansa.deployment.machine.settings import NodeSettings
-from hansa.deployment.store import NodeRunTable
+from hansa.deployment.store import UNDER_WAY, NodeRunTable
 from hansa.deployment.store.tables.bundles import StandingApproval
 from hansa.deployment.wire.packets import Offer
 from hansa.errors import ConfigError
@@ -98,6 +99,7 @@ class StandingApprovals:
             days=request.days,
             free=free,
             used=(offer.run,),
+            unstarted=(offer.run,),
             terms=self._list_terms(offer, free),
             version=review.version if review else None,
         )
@@ -139,12 +141,27 @@ class StandingApprovals:
             return False
 
         if offer.run not in approval.used:
-            approval = replace(approval, used=(*approval.used, offer.run))
+            approval = replace(approval, used=(*approval.used, offer.run), unstarted=(*approval.unstarted, offer.run))
             self._runs.bundles.put_standing(approval)
 
         number = approval.used.index(offer.run) + 1
         self._audit.append("approved", run=offer.run, by=approval.by, standing=approval.run, use=number)
         return True
+
+    def note_start(self, run: str) -> None:
+        """Count a run that starts for good."""
+        for approval in self._runs.bundles.list_standing():
+            if run in approval.unstarted:
+                self._runs.bundles.put_standing(replace(approval, unstarted=_omit(approval.unstarted, {run})))
+
+    def return_unstarted(self) -> None:
+        """Stop counting the runs that have ended, or were refused, without having started."""
+        for approval in self._runs.bundles.list_standing():
+            ended = {run for run in approval.unstarted if self._runs.state(run) not in UNDER_WAY}
+            if ended:
+                used = _omit(approval.used, ended)
+                unstarted = _omit(approval.unstarted, ended)
+                self._runs.bundles.put_standing(replace(approval, used=used, unstarted=unstarted))
 
     def explain(self, offer: Offer) -> str:
         """Tell the owner why the latest approval of an offer's submitter and dataset does not cover it; empty if none."""
@@ -228,6 +245,10 @@ class StandingApprovals:
             _MACHINES: " ".join(sorted(hosts)),
             _PARTIES: str(len(offer.hosts) + sum(offer.others.values())),
         }
+
+
+def _omit(runs: tuple[str, ...], omitted: Collection[str]) -> tuple[str, ...]:
+    return tuple(run for run in runs if run not in omitted)
 
 
 def _require_limits(request: ApproveStanding) -> None:

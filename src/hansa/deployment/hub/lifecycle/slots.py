@@ -45,7 +45,7 @@ def is_on_standby(seat: Seat) -> bool:
 
 
 def is_called_up(seat: Seat) -> bool:
-    """Return whether the seat's node was asked to renew its reservations, and has not answered yet."""
+    """Return whether the seat's node was asked to renew its reservations or to send its survey, and has not answered yet."""
     return seat.answer == "accepted" and isinstance(seat.code, CalledUp)
 
 

@@ -43,6 +43,7 @@ class StandingApproval(msgspec.Struct, frozen=True):
         used: the runs that it has covered.
         terms: what its runs must have in common.
         version: the version of the data that the owner saw; None if the run reads no data on this node.
+        unstarted: those of ``used`` that have yet to start. If one ends first, it no longer counts.
     """
 
     run: str
@@ -57,6 +58,7 @@ class StandingApproval(msgspec.Struct, frozen=True):
     used: tuple[str, ...]
     terms: dict[str, str]
     version: DataVersion | None
+    unstarted: tuple[str, ...] = ()
 
     @property
     def expiry(self) -> float:

@@ -90,13 +90,7 @@ class DataVersionTable:
         )
 
     def keep_report(self, run: str, node: str, report: ReportedData) -> None:
-        """Store what a node has reported with its acceptance of a run. A renewed one does not repeat its survey."""
-        rows = self._db.read("SELECT data FROM seats WHERE run = ? AND host = ? AND data IS NOT NULL", run, node)
-        earlier = msgspec.json.decode(rows[0][0], type=ReportedData).schema if rows else None
-        if earlier is not None and earlier.survey and report.schema is not None:
-            schema = msgspec.structs.replace(report.schema, survey=earlier.survey)
-            report = msgspec.structs.replace(report, schema=schema)
-
+        """Store what a node has reported with its acceptance of a run."""
         self._db.write("UPDATE seats SET data = ? WHERE run = ? AND host = ?", msgspec.json.encode(report), run, node)
 
     def list_reports(self, run: str) -> dict[str, ReportedData]:

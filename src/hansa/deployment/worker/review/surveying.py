@@ -1,4 +1,4 @@
-"""A node's survey for a private setup. It is made during the data review, and leaves only with the acceptance."""
+"""A node's survey for a private setup. It is made during the data review, and leaves once all sites have accepted."""
 
 from __future__ import annotations
 
