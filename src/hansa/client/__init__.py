@@ -12,7 +12,7 @@ environment needs no Hansa. It also offers NVFlare's Client API: ``import hansa.
 
 # The modules import safetensors where they use it, because `hansa import flower --python` must work without it.
 from hansa.client.dp_sgd import make_private
-from hansa.client.exchange import load_site_variables as _load_site_variables
+from hansa.client.exchange import prepare_process as _prepare_process
 from hansa.client.fl_model import FLModel, MetaKey, ParamsType
 from hansa.client.loop import get_final_model, receive, rounds, send
 from hansa.client.nvflare import (
@@ -32,8 +32,8 @@ from hansa.client.task import Task
 from hansa.client.tracking import AnalyticsDataType, log
 from hansa.client.trainers import patch
 
-# A script reads HANSA_DATA before it calls anything here.
-_load_site_variables()
+# A script reads HANSA_DATA, and may start a loader's workers, before it calls anything here.
+_prepare_process()
 
 __all__ = [
     "AnalyticsDataType",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from hansa.client.exchange import PRIVATE_STEPS_VARIABLE, read_site_variables
 from hansa.client.round_spec import UnsupportedTraining
 from hansa.client.session import NOT_LAUNCHED, get_session
 from hansa.client.trainers import patch_optimizer
@@ -16,8 +17,9 @@ def make_private(model: Any, optimizer: Any, loader: Any, *, loss_reduction: str
         optimizer, loader = client.make_private(model, optimizer, loader)
 
     In each round, make one pass over the loader, and take one step for each batch. The plan sets the sampling rate, the
-    number of steps, the clip norm and the noise; see :class:`hansa.learners.OpacusConfig`. Under a plan without ``dp_sgd``,
-    the loader raises an error. Outside Hansa, the arguments are returned as they are.
+    number of steps, the clip norm and the noise; see :class:`hansa.learners.OpacusConfig`. The loader's length is
+    that number of steps, also before the loop. Under a plan without ``dp_sgd``, a pass over it raises an error. Outside
+    Hansa, the arguments are returned as they are.
 
     Args:
         model: a torch module whose layers take the examples in their first dimension. It gets Opacus' hooks, and may
@@ -29,13 +31,15 @@ def make_private(model: Any, optimizer: Any, loader: Any, *, loss_reduction: str
     Raises:
         RuntimeError: DP-SGD cannot train this model, such as one with BatchNorm, or the loader has its own sampler.
     """
-    if get_session().folder is None:
+    folder = get_session().folder
+    if folder is None:
         sys.stderr.write(f"hansa.client: {NOT_LAUNCHED}, so it has no plan and trains WITHOUT differential privacy\n")
         return optimizer, loader
 
     from hansa.client.torch.opacus_training import prepare_training  # it imports torch and Opacus
 
-    private_optimizer, private_loader = prepare_training(model, optimizer, loader, _get_round, loss_reduction)
+    steps = int(read_site_variables(folder).get(PRIVATE_STEPS_VARIABLE, 0))
+    private_optimizer, private_loader = prepare_training(model, optimizer, loader, _get_round, loss_reduction, steps)
 
     # Opacus sees only gradients that pass through a layer, so it would drop a proximal term in the script's loss.
     patch_optimizer(private_optimizer.original_optimizer)

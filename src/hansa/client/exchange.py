@@ -11,9 +11,10 @@
     failure     script  the class and the line of a bundle's exception
     running-ID  script  one of its processes has taken a task, and its code has not run to its end
     completed   script  the code of at least one of its processes has run to its end without an error
-    site.json   node    the variables that name the party, its data, the run and the output folder
+    site.json   node    the variables that name the party, its data, the run, the output folder and the steps of DP-SGD
     stop        node    no further task follows
-    suspend     node    the script must end without the code after its loop, and will be launched again
+    suspend     node    the script must end without the code after its loop, and will be launched again. It is a
+                        message with the current global model, or without tensors
     heartbeat   node    changes every second while the node is alive
     task-bell   node    a named pipe, to which the node writes after each task
     answer-bell node    a named pipe, to which the script writes after each answer
@@ -33,10 +34,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from hansa._start_method import fork_by_default
 from hansa.client.tensor_file import TensorFile, encode_tensors
 
 VERSION: Final = 1
 FOLDER_VARIABLE: Final = "HANSA_EXCHANGE"
+PRIVATE_STEPS_VARIABLE: Final = "HANSA_DP_SGD_STEPS"
 SITE: Final = "site.json"
 STOP: Final = "stop"
 SUSPEND: Final = "suspend"
@@ -50,14 +53,21 @@ POLL_INTERVAL: Final = 0.01
 _HEADER: Final = "hansa.exchange"
 
 
-def load_site_variables() -> None:
-    """Set the site's variables that the launcher has not passed on, as a container engine does not."""
+def prepare_process() -> None:
+    """Give a launched script its start method, and the site's variables, which a container engine does not pass on."""
     folder = os.environ.get(FOLDER_VARIABLE)
     if not folder:
         return
 
-    for name, value in json.loads(Path(folder, SITE).read_bytes()).items():
+    fork_by_default()
+    for name, value in read_site_variables(Path(folder)).items():
         os.environ.setdefault(name, value)
+
+
+def read_site_variables(folder: Path) -> dict[str, str]:
+    """Return the environment variables that the node has set for this launch."""
+    variables: dict[str, str] = json.loads((folder / SITE).read_bytes())
+    return variables
 
 
 def write_message(

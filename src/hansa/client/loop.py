@@ -54,6 +54,9 @@ def send(
 ) -> None:
     """Answer the current task, and commit its state folder. Only rank 0 sends, but under FSDP every rank calls it.
 
+    In a loop over :func:`rounds`, it then waits for the next global model, and returns with that loaded, on each rank that
+    calls it. The rest of the loop's body thus validates and saves the federated model, and not the site's own.
+
     Args:
         tensors: the trained model, in any form that :func:`rounds` takes, or an :class:`FLModel`. After
             :func:`rounds`, None stands for its model. Evaluation needs none.
@@ -117,6 +120,10 @@ def send(
         scales_differently=scales_differently(session.model or given, task.description.adapters),
     )
 
+    if task.is_from_rounds:
+        del split  # it may hold a copy of the whole model
+        session.load_next_model()
+
 
 def _follow(given: ModelView) -> None:
     """Remember the model that the script sends, so that later global models are loaded into it."""
@@ -166,7 +173,7 @@ def get_final_model() -> Any:
 def rounds(model: Any, *, evaluate: Callable[..., Any] | None = None, keep: Sequence[Any] = ()) -> Iterator[Task]:
     """Yield each training task, with the global model loaded into ``model``. The loop's body calls :func:`send`.
 
-    After the loop, ``model`` holds the run's final global model.
+    After ``send``, ``model`` holds the next global model, and after the loop the final one.
 
     Outside Hansa it yields ``HANSA_ROUNDS`` (default 1) local tasks. With ``HANSA_SAVE_MODEL=FILE`` it instead writes
     the model as a file for ``[inputs] model``, and exits.
@@ -196,6 +203,7 @@ def rounds(model: Any, *, evaluate: Callable[..., Any] | None = None, keep: Sequ
         task.kind_was_read = evaluate is not None
         if task.header["kind"] == "train":
             install_hooks()
+            task.is_from_rounds = True
             yield task
             if session.task is task and get_rank() == 0:
                 raise RuntimeError("the loop over rounds() must call send() in each iteration")

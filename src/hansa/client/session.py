@@ -22,6 +22,7 @@ from hansa.client.doorbell import Doorbell
 from hansa.client.frozen import FrozenWeights
 from hansa.client.initial import build_snapshot, import_factory
 from hansa.client.models.tree import TreeView, load_tree
+from hansa.client.party_log import warn_once
 from hansa.client.round_spec import Receipt, RoundSpec
 from hansa.client.task import Task
 from hansa.client.tensors import ModelView, is_sharded, to_array
@@ -81,6 +82,7 @@ class Session:
         self.on_end: Callable[[Task | None], None] | None = None
         self.hooks: Any = None
         self._number = 0  # of the latest task
+        self._upcoming: Task | None = None  # the next task, if it has been read but not yet taken
         self._last_update: Path | None = None  # the file of the latest answer to a training task
         self._requests: Counter[Any] = Counter()  # how often each place in the script has asked for that task
         self._has_local_tensors = False
@@ -183,6 +185,21 @@ class Session:
         task.model = self.model
         task.model_was_read |= self.model.is_followed
 
+    def load_next_model(self) -> None:
+        """Wait for the model that follows an update, and load it into the declared one.
+
+        It comes with the next task, which is left for :meth:`fetch`. The node thus sees no difference: it does not blame
+        that task if the script ends first, and the task's model is loaded again, whatever the script does meanwhile.
+        """
+        assert self.folder is not None
+        assert self.model is not None
+        task = self._peek(self.folder)
+        arrays = _read_suspension(self.folder) if task is None else task.arrays
+        if arrays:
+            self.model.load(arrays)
+        elif get_rank() == 0:
+            warn_once("this process gets no further global model, so after send() the model is still this site's own")
+
     def answer(self, tensors: Mapping[str, Any], examples: float, metrics: Mapping[str, Any], **header: Any) -> None:
         """Answer the current task.
 
@@ -250,26 +267,38 @@ class Session:
             self.hooks = None
 
     def _wait(self, folder: Path) -> Task | None:
-        """Wait for the next task's file and read it; return None if the node sends no more."""
+        """Wait for the next task and take it; return None if the node sends no more."""
+        task = self._peek(folder)
+        self._upcoming = None
+        if task is not None:
+            task.model = self.model
+            (folder / f"{self._number}.taken").touch()
+        elif (folder / exchange.SUSPEND).exists():
+            raise SystemExit(0)  # the code after the loop runs in a later launch, which has the final model
+        return task
+
+    def _peek(self, folder: Path) -> Task | None:
+        """Wait for the next task and return it, without taking it; return None if the node sends no more."""
+        if self._upcoming is not None:
+            return self._upcoming
+
         while True:
             stopped = (folder / exchange.STOP).exists()  # read first: the last task is written before it
             numbers = [number for number in _list_tasks(folder) if number > self._number]
             if numbers:
                 break
-            if (folder / exchange.SUSPEND).exists():
-                raise SystemExit(0)  # the code after the loop runs in a later launch, which has the final model
-            if stopped:
+            if stopped or (folder / exchange.SUSPEND).exists():
                 return None
             self._task_bell.wait(exchange.POLL_INTERVAL)
 
         self._number = min(numbers)
-        (folder / f"{self._number}.taken").touch()
         with exchange.open_message(folder / f"{self._number}.task") as file:
             header = exchange.read_header(file)
             tensors = {name: file.get_tensor(name) for name in header["names"]}
             spec = RoundSpec.decode(header, file.get_tensor)
 
-        return Task(header, tensors, folder / f"{self._number}.state", spec=spec, model=self.model)
+        self._upcoming = Task(header, tensors, folder / f"{self._number}.state", spec=spec)
+        return self._upcoming
 
     def _send_initial_model(self, task: Task) -> None:
         """Answer with the model of the plan's ``initial`` if the task names it, and otherwise with the declared one."""
@@ -328,6 +357,15 @@ def _read_initial_counters(task: Task, model: ModelView) -> dict[str, Any]:
         if is_state and entry.role == "counter" and entry.values is not None:
             values[name] = entry.read()
     return values
+
+
+def _read_suspension(folder: Path) -> dict[str, Any]:
+    """Return the global model with which the node has suspended the script; empty if there is none."""
+    if not (folder / exchange.SUSPEND).exists():
+        return {}
+
+    with exchange.open_message(folder / exchange.SUSPEND) as file:
+        return {name: file.get_tensor(name) for name in exchange.read_header(file)["names"]}
 
 
 def _list_tasks(folder: Path) -> Sequence[int]:

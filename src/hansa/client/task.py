@@ -65,6 +65,7 @@ class Task:
         self.options: dict[str, Any] = header["options"]
         self.validation: dict[str, Any] = {}
         self.model = model
+        self.is_from_rounds = False
         self.model_was_read = False
         self.supplied: dict[str, Any] = {}  # the unsent tensors of the initial model that the script was given
         self.kind_was_read = False

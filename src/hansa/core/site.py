@@ -63,6 +63,7 @@ class RunContext:
         checkpoints: the digests of the pretrained models that a program finds in its cache, by name.
         rehearses_sandbox: whether a simulation confines the programs as a new node would.
         clients_per_round: in a simulation that samples its clients, how many a round invites; otherwise None.
+        is_personalized: in such a simulation, whether a client's task may hold another model than the global one.
     """
 
     id: str = "simulation"
@@ -78,6 +79,7 @@ class RunContext:
     checkpoints: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     rehearses_sandbox: bool = field(default=False, kw_only=True)
     clients_per_round: int | None = field(default=None, kw_only=True)
+    is_personalized: bool = field(default=False, kw_only=True)
 
 
 @final
@@ -118,6 +120,11 @@ class Site:
     def log(self) -> Path:
         """The file for the output of the party's program."""
         return self.run.logs / f"{self.folder.name}.log"
+
+    @property
+    def output(self) -> Path:
+        """The folder beside the log that keeps the files of the party's program."""
+        return self.log.with_suffix(".output")
 
     def find_state(self, before: int | None = None) -> Path | None:
         """Return the latest state that was committed before a round, or the latest of all; None if there is none.

@@ -64,6 +64,11 @@ class OpacusConfig:
         """Return the settings that all implementations of DP-SGD share."""
         return DPSGDConfig(self.noise_multiplier, self.max_grad_norm, self.budget)
 
+    @property
+    def steps_per_round(self) -> int:
+        """The number of steps that a party takes in each round."""
+        return self.steps or math.ceil(1 / self.sample_rate)
+
     def make_event(self) -> DPSGDEvent:
         """Return the privacy event of one round at one party.
 
@@ -71,7 +76,7 @@ class OpacusConfig:
             ConfigError: neither a noise multiplier nor a budget is set.
         """
         require_noise(self.to_noise_settings())
-        steps = self.steps or math.ceil(1 / self.sample_rate)
+        steps = self.steps_per_round
 
         multiplier = self.noise_multiplier
         if multiplier is None:

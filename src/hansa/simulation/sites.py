@@ -136,6 +136,7 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
             checkpoints=plan.checkpoints,
             rehearses_sandbox=_rehearses_sandbox(plan, settings),
             clients_per_round=_count_clients_per_round(plan),
+            is_personalized=isinstance(learner, RunsScripts) and _is_personalized(plan),
         )
         yield Sites(
             root=root,
@@ -165,6 +166,12 @@ def _count_clients_per_round(plan: Plan) -> int | None:
 
     n_held_out = 0 if facts.evaluation is None else facts.evaluation.n_held_out
     return share_of(terms.cohort, facts.over_selection) + n_held_out
+
+
+def _is_personalized(plan: Plan) -> bool:
+    """Return whether clients have models or layers of their own."""
+    roles = plan.protocol.roles(plan.learner, plan.aggregation).values()
+    return any(role.personal is not None or role.tuned is not None for role in roles)
 
 
 def _assign_run_id(root: Path, resume: bool) -> str:

@@ -9,6 +9,7 @@ from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
 from hansa.errors import ConfigError
+from hansa.starter.script_epochs import Epochs, find_epochs
 
 _CLIENT: Final = "hansa.client."
 _LOOP_FUNCTIONS: Final = ("rounds", "receive", "send", "patch", "make_private", "is_evaluate")
@@ -30,6 +31,7 @@ class ScriptOutline(NamedTuple):
         data_arguments: the command-line arguments that seem to name their data.
         pretrained_models: the models that they load from the Hugging Face Hub under a known name.
         has_unnamed_model: whether they load a pretrained model whose name only a run would show.
+        epochs: their number of epochs, if the rounds take the place of these.
     """
 
     client_calls: frozenset[str]
@@ -38,6 +40,7 @@ class ScriptOutline(NamedTuple):
     data_arguments: tuple[str, ...]
     pretrained_models: tuple[str, ...]
     has_unnamed_model: bool
+    epochs: Epochs | None
 
 
 class _Call(NamedTuple):
@@ -72,13 +75,18 @@ def outline_script(script: str, files: Mapping[str, str]) -> ScriptOutline:
     saved_folders = {call.first_text for call in calls if call.function.endswith((".save_pretrained", ".save_model"))}
 
     constants = (node.value for module in modules for node in ast.walk(module) if isinstance(node, ast.Constant))
+    called = frozenset(call.function.removeprefix(_CLIENT) for call in client_calls)
+
+    # A patched trainer sends the model itself. It trains for its epochs in each round, and stretches its schedule.
+    has_own_loop = "send" in called
     return ScriptOutline(
-        client_calls=frozenset(call.function.removeprefix(_CLIENT) for call in client_calls),
+        client_calls=called,
         passes_evaluate=any(map(_passes_evaluate, client_calls)),
         reads_data_variable=_DATA_VARIABLE in constants,
         data_arguments=_find_data_arguments(calls),
         pretrained_models=tuple(name for name in loaded_models if name and name not in saved_folders),
         has_unnamed_model=any(call.function.endswith(".from_pretrained") and not call.first_text for call in calls),
+        epochs=find_epochs(modules) if has_own_loop else None,
     )
 
 

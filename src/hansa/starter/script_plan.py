@@ -29,7 +29,7 @@ seed = 7
 
 [protocol]
 name = "fedavg"                   # hansa list protocols
-rounds = 10                       # each round runs the body of the script's loop once
+{rounds:<33} # each round runs the body of the script's loop once
 {evaluation}
 [learner]
 name = "script"
@@ -59,6 +59,7 @@ _CHECKPOINTS: Final = (
     "\n[checkpoints]                     # a node's sandbox has no network, so these models come with the plan\n"
 )
 
+_DEFAULT_ROUNDS: Final = 10
 _STAND_IN_SITES: Final = ("north", "south", "west")
 _DOCUMENT: Final = re.compile(r"(readme|licen[cs]e)(\.\w+)?|.*\.(md|rst|pdf|py)", re.IGNORECASE)
 """Matches the name of a file that may lie beside the sites, but is not one."""
@@ -126,8 +127,9 @@ def draft_for_files(
     _check_privacy(script, outline, private)
 
     learner = [f"program = {inline(script.name)}"]
-    if site_paths and not outline.reads_data_variable:
-        learner += _pass_data_as_argument(script, outline)
+    arguments = _list_arguments(script, outline, site_paths)
+    if arguments:
+        learner.append(f"args = {inline(arguments)}")
     if private:
         learner.append(_DP_SGD.format(_choose_sample_rate(site_paths)))
 
@@ -139,11 +141,13 @@ def draft_for_files(
     # evaluation anyway, after the last round.
     evaluates = _can_evaluate(outline)
     code_folder = Path(os.path.relpath(script.parent.resolve(), plan.parent.resolve())).as_posix()
+    epoch_count = None if outline.epochs is None else outline.epochs.count
     text = _PLAN.format(
         plan_name=plan.name,
         name=name,
         purpose=inline(f"Train the model of {script.name} at several sites."),
         code=f"code = {inline(code_folder)}",
+        rounds=f"rounds = {epoch_count or _DEFAULT_ROUNDS}",
         evaluation=_EVALUATION if evaluates and not private else "",
         learner="\n".join(learner),
         privacy=_PRIVACY if private else "",
@@ -161,6 +165,15 @@ def _list_remarks(script: Path, outline: ScriptOutline, site_paths: Sequence[Pat
         remarks.append(
             f"{script} does not evaluate the model, so a run shows no score. To get one, add these lines and write the"
             f" plan again:\n{_indent(_EVALUATE_LINES)}\n"
+        )
+
+    epochs = outline.epochs
+    if epochs is not None and epochs.is_option:
+        remarks.append(f"The script gets the number of rounds as its argument {epochs.name}; see args in the plan.")
+    elif epochs is not None:
+        remarks.append(
+            f"The plan has {epochs.count} rounds, as {epochs.name} in {script}. To set both in one place, give the script"
+            " the option --epochs, and write the plan again."
         )
 
     if site_paths and not outline.reads_data_variable:
@@ -251,12 +264,23 @@ def _check_privacy(script: Path, outline: ScriptOutline, private: bool) -> None:
     )
 
 
+def _list_arguments(script: Path, outline: ScriptOutline, site_paths: Sequence[Path]) -> list[str]:
+    """Return the script's command-line arguments."""
+    arguments = []
+    if site_paths and not outline.reads_data_variable:
+        arguments += _pass_data_as_argument(script, outline)
+
+    # With a placeholder, the script's schedule ends with the run even if the user changes the rounds.
+    if outline.epochs is not None and outline.epochs.is_option:
+        arguments += [outline.epochs.name, "{rounds}"]
+    return arguments
+
+
 def _pass_data_as_argument(script: Path, outline: ScriptOutline) -> list[str]:
-    """Return the plan's line that gives the site's path to a script which does not read ``HANSA_DATA``."""
+    """Return the arguments that give the site's path to a script which does not read ``HANSA_DATA``."""
     if len(outline.data_arguments) == 1:
         (argument,) = outline.data_arguments
-        arguments = [argument, "{path}"] if argument.startswith("-") else ["{path}"]
-        return [f"args = {inline(arguments)}"]
+        return [argument, "{path}"] if argument.startswith("-") else ["{path}"]
 
     raise ConfigError(
         f"{script} does not read the path of its site's data, so --data would have no effect. Load the data from:\n"

@@ -22,14 +22,14 @@ class _ThreadSession(threading.local, Session):
     def __init__(self, folder):
         Session.__init__(self, None)
 
-    def _wait(self, folder):
-        while not (folder / f"{self._number + 1}.task").exists():
+    def _peek(self, folder):
+        while self._upcoming is None and not (folder / f"{self._number + 1}.task").exists():
             if not folder.exists():
                 return None
             if (folder / exchange.STOP).exists() and not (folder / f"{self._number + 1}.task").exists():
                 return None  # the last task is written before that file
             time.sleep(0.005)
-        return super()._wait(folder)
+        return super()._peek(folder)
 
 
 def simulate_script(script, protocol, initial, folder, parties=("a",), inputs=None, **settings):

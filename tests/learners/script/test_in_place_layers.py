@@ -73,7 +73,7 @@ def test_gradients_equal_a_loop_over_the_examples(run, reduction):
     reference = copy.deepcopy(model)
     loader = torch.utils.data.DataLoader(x, 5)
     for _ in range(2):  # a script may call make_private in each round
-        prepare_training(model, torch.optim.SGD(model.parameters(), 1.0), loader, None, reduction)
+        prepare_training(model, torch.optim.SGD(model.parameters(), 1.0), loader, None, reduction, 1)
 
     model.eval()(x)
     nn.functional.cross_entropy(model.train()(x), y, reduction=reduction).backward()

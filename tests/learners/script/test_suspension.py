@@ -72,7 +72,7 @@ def test_sampled_clients_are_suspended_and_continue_from_their_state(loop, tmp_p
         return simulate(folder, source=START + LOOPS[loop], parties=PARTIES, protocol=protocol).raise_if_failed()
 
     limited = run_in(tmp_path / "limited")
-    monkeypatch.setattr("hansa.learners.script.learner.make_room", lambda processes, site: None)
+    monkeypatch.setattr("hansa.learners.script.learner.make_room", lambda processes, site, model: None)
     unlimited = run_in(tmp_path / "unlimited")
 
     assert max(read_values(tmp_path / "limited", "ALIVE")) == 2

@@ -19,9 +19,11 @@ _WRAPPER: Final = "hansa_grad_sample_module"
 
 
 def prepare_training(
-    module: nn.Module, optimizer: Any, loader: Any, get_round: Callable[[], PrivateRound], loss_reduction: str
+    module: nn.Module, optimizer: Any, loader: Any, get_round: Callable[[], PrivateRound], loss_reduction: str, steps: int
 ) -> tuple[PrivateOptimizer, PoissonLoader]:
     """Make ``module`` record per-example gradients, and return the optimizer and the loader for DP-SGD.
+
+    ``steps`` is the number of steps in each round, or 0 under a plan without DP-SGD.
 
     Raises:
         UnsupportedTraining: DP-SGD cannot train this module, or with this optimizer or loader.
@@ -40,7 +42,7 @@ def prepare_training(
     _check_optimizer(module, optimizer)
     _check_loader(loader)
     _add_hooks(module, loss_reduction)
-    return PrivateOptimizer(module, optimizer, get_round, loss_reduction), PoissonLoader(loader, get_round)
+    return PrivateOptimizer(module, optimizer, get_round, loss_reduction), PoissonLoader(loader, get_round, steps)
 
 
 def _check_optimizer(module: nn.Module, optimizer: Any) -> None:
@@ -92,13 +94,15 @@ def _add_hooks(module: nn.Module, loss_reduction: str) -> None:
 class PoissonLoader:
     """Yields the batches of the current round's steps, from the dataset and with the collation of the user's loader."""
 
-    def __init__(self, loader: DataLoader[Any], get_round: Callable[[], PrivateRound]) -> None:
+    def __init__(self, loader: DataLoader[Any], get_round: Callable[[], PrivateRound], steps: int) -> None:
         self.original_loader = loader
         self.dataset: Any = loader.dataset
         self._get_round = get_round
+        self._steps = steps
 
     def __len__(self) -> int:
-        return self._get_round().spec.steps
+        # The plan that evaluates a private model has no DP-SGD, but the script still builds its schedule.
+        return self._steps or len(self.original_loader)
 
     def __iter__(self) -> Iterator[Any]:
         round = self._get_round()

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from hansa._start_method import forking_by_default
 from hansa.config import registry
 from hansa.core.examples import LocalData, Shard
 from hansa.core.plurals import format_count
@@ -204,7 +205,8 @@ def _describe_lazy(shard: Shard) -> LoadResult:
             return _success("options for your own program, which reads the data itself")
 
         try:
-            next(iter(data.open()), None)
+            with forking_by_default():
+                next(iter(data.open()), None)
         except Exception as error:  # the user's loader may raise anything
             return _failure(f"reading {split} data raised {type(error).__name__}: {error}")
 

@@ -76,7 +76,7 @@ def _read_listing(launcher: Program, request: Request) -> _Listing:
         "check", replace(launcher, finish_timeout=0.01), site, {**options, "path": no_data}, launch
     ).run_to_end()
 
-    listing = site.log.with_suffix(".output") / list_packages.FILE
+    listing = site.output / list_packages.FILE
     if not listing.exists():
         sys.exit(site.log.read_text(encoding="utf-8", errors="replace"))
     return msgspec.json.decode(listing.read_bytes(), type=_Listing)

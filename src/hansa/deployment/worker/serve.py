@@ -27,6 +27,7 @@ from functools import partial
 from typing import Any, Final, NoReturn, final
 
 from hansa._installation import MACHINE_VARIABLE, name_machine
+from hansa._start_method import fork_by_default
 from hansa.config import registry
 from hansa.config.source_variables import provide_variables
 from hansa.core.embedding_progress import watch_progress
@@ -108,6 +109,7 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
 
     _raise_oom_score()
     link.set_inheritable(False)
+    fork_by_default()
 
     try:
         asyncio.run(_serve(link, load or _load_binding))

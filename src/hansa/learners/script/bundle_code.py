@@ -18,6 +18,7 @@ from typing import Any, Final, final
 
 import msgspec
 
+import hansa._start_method as start_method
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.programs import LAUNCHER, Program, read_program
 from hansa.core.platforms import WINDOWS, remove_tree
@@ -76,6 +77,7 @@ class Launch:
 
         launch = {"runner": self.runner, "target": self.target, "args": self.args, "environment": dict(environment)}
         (start / "launch.json").write_text(json.dumps({**launch, "seed": self.seed}), encoding="utf-8")
+        shutil.copyfile(start_method.__file__, start / entry.START_METHOD)
         return Path(shutil.copyfile(entry.__file__, start / "main.py"))
 
     def read_failure(self, folder: UntrustedFolder) -> str:

@@ -6,6 +6,7 @@ this file. The node and the launched process share the *exchange folder*::
 
     start/main.py       the copy of this file
     start/launch.json   what to run; written by hansa.learners.script.bundle_code.Launch, which describes its entries
+    start/forking.py    a copy of hansa._start_method
     code/               the bundle
     lib/                Hansa's client library
     work/               the working directory
@@ -40,6 +41,9 @@ FAILURE: Final = "failure"
 MODELS: Final = "models"
 """The file in the exchange folder with a line for each pretrained model that the bundle has asked for."""
 
+START_METHOD: Final = "forking.py"
+"""The file beside this one that sets the start method. Importing ``hansa.client`` would also import NumPy, too early."""
+
 INITIAL_RUNNER: Final = "hansa.client.initial_runner"
 """The runner that builds a script's initial model, on the submitter's machine."""
 
@@ -65,6 +69,7 @@ def main() -> None:
     launch = json.loads((start / "launch.json").read_text(encoding="utf-8"))
 
     _prepare_process(start, launch["environment"])
+    _prepare_multiprocessing(start)
 
     @functools.cache  # so that each model is written once
     def record_model(name: str) -> None:
@@ -102,6 +107,17 @@ def _prepare_process(start: Path, environment: dict[str, str]) -> None:
     sys.path[:] = own_paths + other_paths
 
     os.chdir(exchange / "work")
+
+
+def _prepare_multiprocessing(start: Path) -> None:
+    """Let the bundle start processes, such as a loader's workers, even before it has imported ``hansa.client``."""
+    runpy.run_path(str(start / START_METHOD))["fork_by_default"]()
+
+    # What a spawned worker sends back names the script's classes as those of `__mp_main__`. The import of
+    # multiprocessing has just made that an alias of this file, and it must follow the script instead.
+    alias = ModuleType("__main__")
+    vars(alias)["__getattr__"] = lambda name: getattr(sys.modules["__main__"], name)
+    sys.modules["__mp_main__"] = alias
 
 
 def _run_bundle(launch: dict[str, Any], exchange: Path) -> None:

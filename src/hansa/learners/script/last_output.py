@@ -11,6 +11,15 @@ _TRACEBACK: Final = "Traceback (most recent call last):"
 _RANK_PREFIX: Final = re.compile(r"^\[rank\d+\]: ?")
 _LAUNCHER_ERROR: Final = "torch.distributed.elastic"
 """The start of the exception with which torchrun follows that of the script."""
+_CONFINEMENT: Final = re.compile(
+    # A sandbox hides files, and with them modules, and makes the others read-only.
+    r"FileNotFoundError|ModuleNotFoundError|PermissionError|no such file|not found|not exist|permission denied|read-only"
+    r"|(unable to|cannot|can't|could not|couldn't|failed to) (open|find|connect|resolve)"
+    # It has no network. A reset connection is no sign of that, because it was there before.
+    r"|URLError|gaierror|Connect(ion|ionRefused)?Error|unreachable|name resolution|offline|download"
+    r"|bwrap:",
+    re.IGNORECASE,
+)
 _MAX_LINES: Final = 10
 _MAX_LINE_LENGTH: Final = 500
 
@@ -43,6 +52,17 @@ def quote_failure(output: Sequence[str]) -> str:
         quoted = [*quoted[: _MAX_LINES - 1], "...", quoted[-1]]
 
     return " | ".join(line.strip()[:_MAX_LINE_LENGTH] for line in quoted)
+
+
+def may_be_confinement(quote: str) -> bool:
+    """Return whether a sandbox can have caused the failure that :func:`quote_failure` has quoted.
+
+    Libraries wrap the operating system's error in classes of their own, so the message counts too.
+
+    >>> may_be_confinement("RuntimeError: Error downloading train.gz"), may_be_confinement("KeyError: 'age'")
+    (True, False)
+    """
+    return _CONFINEMENT.search(quote) is not None
 
 
 def _find_exception(lines: Sequence[str]) -> Sequence[str]:

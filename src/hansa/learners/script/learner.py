@@ -16,6 +16,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.client.description import Snapshot
+from hansa.client.exchange import PRIVATE_STEPS_VARIABLE
 from hansa.client.frozen import is_same_sketch
 from hansa.config.bundles.format import Code
 from hansa.config.programs import Program, read_program
@@ -51,8 +52,9 @@ from hansa.learners.script.model import (
     has_trained,
     read_description,
     read_initial_model,
+    save_final_model,
 )
-from hansa.learners.script.placeholders import list_undefined
+from hansa.learners.script.placeholders import ROUNDS, list_undefined
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
 from hansa.learners.script.requests import SCRIPT_FEATURES, complete_delta, read_receipt
 from hansa.learners.script.suspension import make_room
@@ -93,8 +95,8 @@ class Script(TrainsWithOpacus):
         program: the name of the program; in a plan with ``code``, the script's path in the bundle, such as ``"train.py"``.
         config: settings for the script, as ``task.config``.
         args: the command-line arguments of a bundle's script, such as ``["--seed", "1", "--data", "{path}"]``. They take
-            the placeholders of :class:`~hansa.config.programs.Program`. An undefined one is an error here, and
-            ``{{name}}`` gives literal braces.
+            the placeholders of :class:`~hansa.config.programs.Program`, and ``{rounds}`` for the plan's number of
+            rounds. An undefined one is an error here, and ``{{name}}`` gives literal braces.
         initial: a function that returns the initial model, in any form that :func:`hansa.client.rounds` takes; or its name
             as ``"package.module:name"``. In a plan with ``code``, the launcher calls it on the submitter's machine, and
             otherwise the server does. So does a script that asks for a whole ``state_dict``, if the frozen weights are too
@@ -172,7 +174,7 @@ class Script(TrainsWithOpacus):
         Raises:
             ConfigError: it does not define a placeholder of ``args``.
         """
-        undefined = list_undefined(self.args, options)
+        undefined = list_undefined(self.args, {*options, ROUNDS})
         if undefined:
             placeholder = f"{{{undefined[0]}}}"
             raise ConfigError(
@@ -305,7 +307,7 @@ class Script(TrainsWithOpacus):
         if process.last_round and process.last_round >= work.round:
             process.stop()  # a replayed round must start from the committed state, not from the script's memory
 
-        make_room(self._processes, site)
+        make_room(self._processes, site, params)
         state = site.find_state(before=work.round or None)
         tensors = {**decode_tensors(params), **request_arrays}
         with process.request(header, tensors, state, share_step=work.share_step) as answer:
@@ -348,7 +350,7 @@ class Script(TrainsWithOpacus):
         if process.trains_always or not process.evaluates:
             return {"examples": 0.0}
 
-        make_room(self._processes, site)
+        make_room(self._processes, site, params)
         state = site.find_state(before=None if round is None else round + 1)
         with process.request(header | self._describe_model(params), decode_tensors(params), state) as answer:
             examples, metrics = read_metrics(answer)
@@ -375,14 +377,16 @@ class Script(TrainsWithOpacus):
         return {**metrics, "examples": examples}
 
     def finish_script(self, params: Params, data: Examples) -> Metrics:
-        """Hand the final model to the party's script, wait for its end, and return how it ended."""
+        """Save the final model at the site and hand it to its script. Wait for that to end, and return how it did."""
         round = None if data.site is None else data.site.round
         process, header, site = self._prepare_task("finish", data, round=round or 0, seed=0)
         header |= self._describe_model(params)
         tensors = decode_tensors(params)
         state = site.find_state()
         if process.was_suspended or state is not None:  # otherwise nothing is launched
-            make_room(self._processes, site)
+            make_room(self._processes, site, params)
+        if site.run.keeps_logs:
+            save_final_model(params, site.output)
 
         needs_task = process.polls or not process.declares_model
         must_reenter = needs_task and process.was_suspended and not process.is_running
@@ -451,7 +455,8 @@ class Script(TrainsWithOpacus):
             if self.nvflare:
                 program = dataclasses.replace(program, nvflare=True)
 
-            process = ScriptProcess(self.program, program, site, data.options, launch)
+            variables = {} if self.dp_sgd is None else {PRIVATE_STEPS_VARIABLE: str(self.dp_sgd.steps_per_round)}
+            process = ScriptProcess(self.program, program, site, data.options, launch, variables)
             if kind != "initialize" or data.options:  # a submitter who only builds the model has no data
                 for warning in self.check_options(site.name, data.options, program):
                     process.log(warning)

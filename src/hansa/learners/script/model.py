@@ -6,9 +6,11 @@ import fnmatch
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 import numpy as np
+from safetensors.numpy import save_file
 
 from hansa.client.description import Description, Snapshot
 from hansa.client.frozen import HALF_RTOL, RTOL, is_same_sketch
@@ -16,6 +18,7 @@ from hansa.core.encoded_tensors import decode_tensors, encode_tensors, mark_enco
 from hansa.core.learner.script_reports import describe_frozen
 from hansa.core.model.roles import TensorRole, TensorSpec, make_layout, match_role, override_roles
 from hansa.core.params import Params
+from hansa.core.platforms import make_private_folder, replacing
 from hansa.core.tensor import HALF_DTYPES, Array, all_finite, rounded
 from hansa.errors import ConfigError
 from hansa.learners.script.process import Answer, Fault
@@ -23,6 +26,8 @@ from hansa.learners.script.process import Answer, Fault
 Roles = Mapping[str, TensorRole]
 OWN_ROLES: Final = ("constant", "counter", "local")
 """The roles with which a plan lets a frozen tensor differ between the parties."""
+_FINAL_MODEL: Final = "federated.safetensors"
+"""Scripts often write a ``model.safetensors`` of their own."""
 _UNSENT_ROLES: Final = ("frozen", "constant", "counter")
 
 
@@ -76,6 +81,16 @@ def complete_tensors(params: Params) -> dict[str, Array]:
     if description.is_nested:
         return tensors
     return tensors | {path: tensors[name] for path, name in description.list_names().items() if name in tensors}
+
+
+def save_final_model(params: Params, output: Path) -> None:
+    """Write the run's final model into a site's output folder, with the tensors of the run's model file."""
+    make_private_folder(output.parent)
+    output.mkdir(exist_ok=True)
+
+    tensors = {name: np.asarray(tensor, order="C") for name, tensor in complete_tensors(params).items()}
+    with replacing(output / _FINAL_MODEL) as draft:
+        save_file(tensors, draft)
 
 
 def read_description(encoded: bytes) -> Description:

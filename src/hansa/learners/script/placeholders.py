@@ -7,6 +7,8 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
 BUILT_IN: Final = ("party", "output", "python", "exchange", "job")
+ROUNDS: Final = "rounds"
+"""The placeholder for the plan's number of rounds, which only the plan's own arguments have."""
 _PLACEHOLDER: Final = re.compile(r"(?<!\$)\{(?:(?P<name>\w+)|(?P<escaped>\{\w+\}))\}")
 """Matches ``{name}`` and ``{{name}}``, but neither a shell's ``${name}`` nor JSON."""
 

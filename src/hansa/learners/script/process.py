@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Any, Final, final
 
 import hansa._noise as noise
+import hansa._start_method as start_method
 from hansa.client import exchange
 from hansa.client.doorbell import Doorbell
 from hansa.client.session import RANK_VARIABLES
@@ -45,8 +46,8 @@ from hansa.core.untrusted_folder import SizeLimitError, UnsafeEntryError, Untrus
 from hansa.errors import ConfigError, ProgramFailed
 from hansa.learners.script import guardian
 from hansa.learners.script.bundle_code import Launch
-from hansa.learners.script.last_output import quote_failure, read_last_output
-from hansa.learners.script.placeholders import substitute
+from hansa.learners.script.last_output import may_be_confinement, quote_failure, read_last_output
+from hansa.learners.script.placeholders import ROUNDS, substitute
 from hansa.learners.script.step_relay import StepRelay
 from hansa.learners.script.unlisted_models import explain_unlisted, read_requested, warn_once
 
@@ -123,6 +124,7 @@ class ScriptProcess:
         site: the party's name, folder, log and run.
         options: the values of the command's placeholders, such as ``{path}``.
         launch: the code bundle to install before each launch; None if the party provides the script itself.
+        variables: further environment variables, with what the script needs of the plan before its first task.
 
     Attributes:
         evaluates: whether the script looked at the kind of its last training task, without which it cannot evaluate.
@@ -134,13 +136,20 @@ class ScriptProcess:
     """
 
     def __init__(
-        self, name: str, program: Program, site: Site, options: Mapping[str, Any], launch: Launch | None = None
+        self,
+        name: str,
+        program: Program,
+        site: Site,
+        options: Mapping[str, Any],
+        launch: Launch | None = None,
+        variables: Mapping[str, str] = {},
     ) -> None:
         self._bundle = launch
         self._name = name
         self._program = program
         self._site = site
         self._options = options
+        self._variables = variables
 
         # These describe the current launch. The guardian is None before the first launch and after stop().
         self._guardian: subprocess.Popen[bytes] | None = None
@@ -280,11 +289,15 @@ class ScriptProcess:
         else:
             self._guardian.terminate()
 
-    def suspend(self) -> None:
-        """End an idle script without the code after its loop. Its next task launches it again, from its committed state."""
+    def suspend(self, model: Mapping[str, Array] = {}) -> None:
+        """End an idle script without the code after its loop. Its next task launches it again, from its committed state.
+
+        Args:
+            model: the current global model, with which a script that is waiting in ``send`` finishes its loop's body.
+        """
         self.log("suspending the script until its next task, to make room for that of another client")
         with contextlib.suppress(OSError):
-            self._folder.publish(exchange.SUSPEND)
+            self._folder.publish(exchange.SUSPEND, *exchange.encode_message({"names": list(model)}, model))
         self._task_bell.ring()
         self.stop()
         self.was_suspended = True
@@ -377,7 +390,9 @@ class ScriptProcess:
             if self._site.run.checkpoints:
                 self._model_cache = make_cache_view(self._site.run.checkpoints)
             if self._bundle is not None:
-                args = tuple(substitute(argument, values, unescape=True) for argument in self._bundle.args)
+                # Only the plan's own arguments may quote the plan.
+                plan_values = {ROUNDS: self._site.rounds, **values}
+                args = tuple(substitute(argument, plan_values, unescape=True) for argument in self._bundle.args)
                 values["entry"] = replace(self._bundle, args=args).install(path, self._describe_site())
                 self.log(f"verified the code bundle {self._bundle.digest}")
             (path / exchange.OUTPUT).mkdir(exist_ok=True)
@@ -397,7 +412,7 @@ class ScriptProcess:
             "stop": exchange.STOP,
             "finish_timeout": program.finish_timeout,
             "output": exchange.OUTPUT,
-            "kept_output": str(self._site.log.with_suffix(".output").absolute()),
+            "kept_output": str(self._site.output.absolute()),
             "max_output": program.max_size or _BASE_MAX_BYTES,
         }
         self.log(f"launching {job}: {' '.join(spec['command'])}")
@@ -480,7 +495,7 @@ class ScriptProcess:
 
     def _describe_site(self) -> dict[str, str]:
         """Return the environment variables that tell the script its data, models, party, run and exchange folder."""
-        variables = {}
+        variables = dict(self._variables)
         if "path" in self._options:
             variables["HANSA_DATA"] = str(self._options["path"])
 
@@ -651,7 +666,7 @@ class ScriptProcess:
             remedy = "it was started to build the initial model, before the run has a log"
         else:
             remedy = "a run with a folder keeps the whole log"
-        if self._site.run.rehearses_sandbox:
+        if self._site.run.rehearses_sandbox and may_be_confinement(quote):
             remedy += f". {_REHEARSAL_NOTE}"
         error = ProgramFailed(f"{summary} ({detail}){last_output}", remedy=remedy)
         error.add_note("\n".join(read_last_output(path, _LOG_TAIL_BYTES)))
@@ -666,8 +681,9 @@ def copy_client(target: Path) -> None:
     for folder in [client, *filter(Path.is_dir, client.rglob("*"))]:
         folder.chmod(0o755)  # the source may be read-only, and the copy must be removable
 
-    # The client shares this module with the core.
+    # The client shares these modules with the core.
     shutil.copy(noise.__file__, client.parent)
+    shutil.copy(start_method.__file__, client.parent)
 
 
 def stop_processes(processes: dict[Any, ScriptProcess]) -> None:

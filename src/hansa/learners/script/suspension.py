@@ -9,6 +9,8 @@ import logging
 from pathlib import Path
 from typing import Final
 
+from hansa.core.encoded_tensors import decode_tensors
+from hansa.core.params import Params
 from hansa.core.site import Site
 from hansa.learners.script.process import ScriptProcess
 
@@ -20,12 +22,13 @@ _NOTICE: Final = (
 _log = logging.getLogger(__name__)
 
 
-def make_room(processes: dict[Path, ScriptProcess], site: Site) -> None:
+def make_room(processes: dict[Path, ScriptProcess], site: Site, model: Params) -> None:
     """Suspend the scripts that have been idle longest, until that of ``site`` may run.
 
     Args:
         processes: the scripts by their site's folder. This function keeps them in the order of their latest tasks.
         site: the site that gets the next task.
+        model: the model of that task. A suspended script gets it too, unless it may be that site's personal one.
     """
     limit = site.run.clients_per_round
     if limit is None or site.partition is None:
@@ -44,4 +47,4 @@ def make_room(processes: dict[Path, ScriptProcess], site: Site) -> None:
         is_first_suspension = not any(process.was_suspended for process in processes.values())
         if is_first_suspension:
             _log.warning(_NOTICE, limit, n_clients)
-        others.pop(0).suspend()
+        others.pop(0).suspend({} if site.run.is_personalized else decode_tensors(model))

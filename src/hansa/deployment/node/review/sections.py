@@ -121,14 +121,14 @@ def _describe_scored_models(facts: RunFacts) -> list[Item]:
     if not facts.other_weights:
         return [
             Item("Weights", f"{escape(facts.scored_weights)} (SHA-256). {only}"),
-            _describe_origin(facts.trained_run),
+            _describe_origin(facts, facts.trained_run),
         ]
 
     return [
         Item("Weights", f"{escape(facts.scored_weights)} (SHA-256)"),
-        _describe_origin(facts.trained_run),
+        _describe_origin(facts, facts.trained_run),
         Item("Compared with", f"{escape(facts.other_weights)} (SHA-256). {only}"),
-        _describe_origin(facts.other_trained_run),
+        _describe_origin(facts, facts.other_trained_run),
     ]
 
 
@@ -143,14 +143,23 @@ def _describe_subgroups(statement: Statement) -> Iterator[Item]:
         yield Item("Subgroups", text)
 
 
-def _describe_origin(trained_run: str) -> Item:
+def _describe_origin(facts: RunFacts, trained_run: str) -> Item:
     if trained_run:
         return Item("Origin", f"It is the model of run {trained_run[:6]}, which this site helped to train.")
 
-    text = (
-        "This site has no record of training this model, so the submitter may have made it. A model that was made for"
-        " that purpose can reveal a person's values."
-    )
+    # `Egress.model_seen` records no model that the submitter could choose, so the site may well have trained this one.
+    if facts.bundle:
+        reason = (
+            "This model comes with the submitter's code, which can make a training end with any weights. So even if this"
+            " site helped to train it, the submitter may have chosen it."
+        )
+    else:
+        reason = (
+            "This site did not train this model, or trained it with the submitter's own starting weights or code, so the"
+            " submitter may have chosen it."
+        )
+
+    text = f"{reason} A model that was made for that purpose can reveal a person's values."
     return Item("Origin", text, tone="open")
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from hansa._start_method import forking_by_default
 from hansa.core.examples import LocalData
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
@@ -56,6 +57,7 @@ def evaluate_batches(
     return running.compute() | {"examples": float(examples)}
 
 
+@forking_by_default()  # a user also predicts outside any run
 def predict_batches(caller: ModelCaller, batches: Iterable[Any]) -> Array:
     """Return the model's logits for all batches, in their order: shape (n, ...)."""
     outputs = GrowingTensor()
