@@ -192,3 +192,50 @@ def test_documents_and_the_sets_of_one_data_set_are_no_sites():
         Path("data", part).mkdir(parents=True)
     with pytest.raises(ConfigError, match="not sites"):
         write_plan(file="other.toml", data=["data/*"])
+
+
+OPTION = 'parser.add_argument("--epochs", type=int, default=6)\n'
+TIED = ("--epochs", "{rounds}")
+
+
+def with_body(line):
+    return LOOP.replace("    client.send", f"    {line}\n    client.send")
+
+
+@pytest.mark.parametrize(
+    ("text", "rounds", "args"),
+    [
+        (OPTION + LOOP, 6, TIED),
+        ('parser.add_argument("-e", "--num_epochs", default=90)\n' + LOOP, 90, ("--num_epochs", "{rounds}")),
+        ('N = 4\n@click.option("--max-epochs", default=N)\ndef main(): ...\n' + LOOP, 4, ("--max-epochs", "{rounds}")),
+        ('parser.add_argument("--epochs", required=True)\n' + LOOP, 10, TIED),
+        (OPTION + WITHOUT_VARIABLE + 'parser.add_argument("data")', 6, ("{path}", *TIED)),
+        ('parser.add_argument("--warmup-epochs", default=2)\n' + OPTION + LOOP, 6, TIED),
+        (OPTION + "OneCycleLR(optimizer, 0.1, epochs=args.epochs)\n" + LOOP, 6, TIED),
+        (OPTION + with_body("adjust_rate(task.round / args.epochs)"), 6, TIED),
+        (OPTION + "for epoch in range(args.epochs): client.send(client.receive().params)\n" + LOOP, 6, TIED),
+        (OPTION + 'parser.add_argument("--rounds", default=3)\n' + LOOP, 3, ("--rounds", "{rounds}")),
+        ("epoch = 1\nEPOCHS = 30\n" + LOOP, 30, ()),
+        ('config = {"epochs": 30}\n' + LOOP, 30, ()),
+        # These epochs are those of one round.
+        (OPTION + with_body("for epoch in range(1, args.epochs + 1): train()"), 10, ()),
+        (OPTION + with_body("model.fit(x, y, epochs=args.epochs)"), 10, ()),
+        (OPTION + "def train(model, n):\n  for _ in range(n): ...\n" + with_body("train(model, args.epochs)"), 10, ()),
+        (OPTION + "steps = int(args.epochs * 5)\n" + with_body("while step < steps: train()"), 10, ()),
+        ("EPOCHS = 3\n" + with_body("for _ in trange(EPOCHS): train()"), 10, ()),
+        (OPTION + "from hansa import client\nclient.patch(make_trainer(args, 'HANSA_DATA'))", 10, ()),
+    ],
+)
+def test_rounds_follow_the_epochs_that_they_replace(text, rounds, args):
+    plan = write_plan(text)
+    assert (plan.protocol.rounds, plan.learner.args) == (rounds, args)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")
+def test_script_gets_the_rounds_after_the_user_has_changed_them():
+    parsing = "import argparse\nparser = argparse.ArgumentParser()\n" + OPTION + "args = parser.parse_args()\n"
+    write_plan(parsing + LOOP.replace("= rows.mean()", "= args.epochs"))
+    Path("plan.toml").write_text(Path("plan.toml").read_text().replace("rounds = 6", "rounds = 2"))
+
+    assert hs.simulate("plan.toml").raise_if_failed().params.flat == pytest.approx([2], abs=1e-5)

@@ -112,10 +112,19 @@ def _are_local(variable: str, nodes: Sequence[ast.AST]) -> bool:
     """Return whether a variable still sets the length of a training, under its own name or one that it is passed on to."""
     bindings = [*_list_assignments(nodes), *_list_arguments(nodes)]
     names = {variable}
-    while added := {name for name, value in bindings if name and _get_name(value) in names} - names:
+    while added := {name for name, value in bindings if name and _derives_from(value, names)} - names:
         names |= added
 
     return any(_get_name(part) in names for length in _list_lengths(nodes) for part in ast.walk(length))
+
+
+def _derives_from(value: ast.expr, names: set[str]) -> bool:
+    """Return whether a value is one of these variables, or arithmetic on one, such as ``epochs * len(loader)``."""
+    if isinstance(value, ast.BinOp):
+        return _derives_from(value.left, names) or _derives_from(value.right, names)
+    if isinstance(value, ast.Call) and _get_name(value.func) in ("int", "round", "ceil", "min", "max"):
+        return any(_derives_from(argument, names) for argument in value.args)
+    return _get_name(value) in names
 
 
 def _list_lengths(nodes: Sequence[ast.AST]) -> Iterator[ast.expr]:

@@ -239,6 +239,28 @@ def test_script_equals_opacus_and_reports_no_metrics(script, tmp_path):
 
 
 @needs_posix
+def test_schedule_over_the_private_loaders_length_ends_with_the_run(tmp_path):
+    rates = []
+
+    def script(party):
+        model = make_net()
+        optimizer, loader = client.make_private(model, torch.optim.SGD(model.parameters(), 1.0), make_loader())
+        schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=2 * len(loader))
+        for _ in client.rounds(model):
+            for x, y in loader:
+                optimizer.zero_grad()
+                nn.functional.cross_entropy(model(x), y).backward()
+                optimizer.step()
+                schedule.step()
+                rates.append(optimizer.param_groups[0]["lr"])
+            client.send(model, examples=len(X))
+
+    dp_sgd = OpacusConfig(sample_rate=0.15, noise_multiplier=1.0)
+    simulate_script(script, hs.FedAvg(rounds=2, cohort=1), make_net, tmp_path, dp_sgd=dp_sgd).raise_if_failed()
+    assert rates == pytest.approx([1 - step / 14 for step in range(1, 15)])
+
+
+@needs_posix
 def test_private_script_does_not_train_under_a_plain_plan(tmp_path):
     with pytest.raises(RuntimeError, match="dp_sgd"):
         simulate_script(script_with_rounds, hs.FedAvg(rounds=1, cohort=1), make_net, tmp_path)

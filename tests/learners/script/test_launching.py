@@ -4,6 +4,7 @@ import sys
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 import hansa as hs
 from hansa.errors import ConfigError
@@ -42,6 +43,8 @@ def test_script_ends_with_the_final_model(tmp_path, protocol, lifetime):
     run = simulate(tmp_path, source=LOOP + SAVE, protocol=protocol, lifetime=lifetime)
     for party in PARTIES:
         assert np.load(tmp_path / f"run/logs/party-{party}.output/final.npy").tolist() == run.params["w"].tolist()
+        saved = load_file(tmp_path / f"run/logs/party-{party}.output/federated.safetensors")
+        assert saved["w"].tolist() == run.params["w"].tolist()
     assert ("scripts: finished at a, b" in run.summary()) != isinstance(protocol, hs.Driven)
 
 
@@ -90,8 +93,9 @@ def test_bundle_takes_arguments_and_keeps_its_working_directory(tmp_path):
         return hs.simulate(plan, hs.data.local(PARTIES), folder=tmp_path / f"run-{len(args)}")
 
     assert run("{target}", "--name={party}-{{epoch}}", '{"a": {"b": 1}}').params["w"].tolist() == [2, 2]
-    (kept,) = (tmp_path / "run-3/logs/party-b.output").iterdir()
-    assert kept.read_text() == '--name=b-{epoch} {"a": {"b": 1}}'
+    kept = {file.name: file for file in (tmp_path / "run-3/logs/party-b.output").iterdir()}
+    assert kept.keys() == {"arguments", "federated.safetensors"}
+    assert kept["arguments"].read_text() == '--name=b-{epoch} {"a": {"b": 1}}'
 
     with pytest.raises(ConfigError, match=r"Script\.args .*\{out\}"):
         run("{out}")
