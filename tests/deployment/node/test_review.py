@@ -21,7 +21,7 @@ from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.review import flows
 from hansa.deployment.node.review.guarantee import describe_cost, describe_guarantee
-from hansa.deployment.node.review.sections import compare_plans, list_plan_lines, review_run
+from hansa.deployment.node.review.sections import _describe_scored_models, compare_plans, list_plan_lines, review_run
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire.api import RolePlacement
 from hansa.deployment.worker.data.binding import Binding
@@ -273,3 +273,17 @@ def test_review_of_a_fleet_names_the_devices_and_the_risk_of_collusion(tmp_path:
     assert ("to every device" in audience) == (role == "gateway")
     assert "this site's data" not in audience
     assert "the helper and a gateway can read every report" in flatten(describe_guarantee(declared, facts))
+
+
+@pytest.mark.parametrize(
+    ("facts", "expected"),
+    [
+        ({"trained_run": "abcdef12"}, "run abcdef, which this site helped to train"),
+        ({"bundle": "sha256:00"}, "even if this site helped to train it"),
+        ({}, "did not train this model, or trained it with the submitter's own starting weights"),
+    ],
+)
+def test_origin_of_a_scored_model_gives_the_reason_for_doubt(facts: dict[str, str], expected: str) -> None:
+    scoring = replace_struct(make_facts(), scored_weights="0" * 64, **facts)
+    (origin,) = [item for item in _describe_scored_models(scoring) if item.label == "Origin"]
+    assert expected in origin.text
