@@ -19,7 +19,12 @@ _WRAPPER: Final = "hansa_grad_sample_module"
 
 
 def prepare_training(
-    module: nn.Module, optimizer: Any, loader: Any, get_round: Callable[[], PrivateRound], loss_reduction: str, steps: int
+    module: nn.Module,
+    optimizer: Any,
+    loader: Any,
+    get_round: Callable[[], PrivateRound],
+    loss_reduction: str,
+    steps: int,
 ) -> tuple[PrivateOptimizer, PoissonLoader]:
     """Make ``module`` record per-example gradients, and return the optimizer and the loader for DP-SGD.
 

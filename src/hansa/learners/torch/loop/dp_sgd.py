@@ -31,7 +31,9 @@ def make_private(
 
     from hansa.client.torch.opacus_training import prepare_training  # it imports Opacus
 
-    private_optimizer, loader = prepare_training(model, optimizer, batches, lambda: round, loss_reduction, round.spec.steps)
+    private_optimizer, loader = prepare_training(
+        model, optimizer, batches, lambda: round, loss_reduction, round.spec.steps
+    )
     return private_optimizer, counter.wrap(loader)
 
 
