@@ -22,7 +22,7 @@ def read_models(folder, party):
     return {int(round): float(value) for round, value in re.findall(r"^AFTER (\d+) (\S+)", log, re.MULTILINE)}
 
 
-@pytest.mark.parametrize("evaluation", [{}, {"parties_every": 1}, {"parties": False}])
+@pytest.mark.parametrize("evaluation", [{}, {"parties_every": 1}, {"parties": 0}])
 def test_each_round_ends_with_its_global_model(tmp_path, evaluation):
     protocol = hs.FedAvg(rounds=3, cohort=2, evaluation=hs.Evaluation(**evaluation))
 
@@ -74,7 +74,7 @@ def test_suspended_script_never_gets_the_personal_layer_of_another_site(tmp_path
     simulate(tmp_path, source=source, parties=parties, learner=learner, protocol=protocol).raise_if_failed()
 
     heads = [(value, parties[party]["target"]) for party in parties for value in read_models(tmp_path, party).values()]
-    assert len(heads) == 6
+    assert len(heads) >= 6  # a site that has not trained yet also does so before an evaluation
     assert all(seen == own for seen, own in heads)
 
 

@@ -69,15 +69,17 @@ def train_on_own_loader(model, batches, context):
     run_epoch(model, torch.optim.SGD(model.parameters(), 0.1), load())
 
 def train_privately(model, batches, context):
-    run_epoch(model, *context.make_private(model, torch.optim.SGD(model.parameters(), 0.1), batches))
+    run_epoch(model, *context.make_private(model, torch.optim.SGD(model.parameters(), 0.1), load()))
 
 dp_sgd = hs.learners.OpacusConfig(sample_rate=0.5, noise_multiplier=1.0)
-for learner in [
-    hs.learners.Torch(model=build),
-    hs.learners.TorchLoop(model=build, train=train_on_own_loader),
-    hs.learners.TorchLoop(model=build, train=train_privately, dp_sgd=dp_sgd),
+lazy = hs.data.local({"a": {}}, loader=load)
+arrays = hs.data.arrays(*(part.numpy() for part in rows.tensors)).partition(hs.data.IID(), parties=1, test=0)
+for learner, data in [
+    (hs.learners.Torch(model=build), lazy),
+    (hs.learners.TorchLoop(model=build, train=train_on_own_loader), lazy),
+    (hs.learners.TorchLoop(model=build, train=train_privately, dp_sgd=dp_sgd), arrays),
 ]:
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=1), learner), hs.data.local({"a": {}}, loader=load))
+    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=1), learner), data)
     print(run.raise_if_failed().status, len(learner.predict(run.params, load())))
 print(multiprocessing.get_start_method())
 """
