@@ -5,6 +5,7 @@ import sys
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 import hansa as hs
 from tests.learners.script.scripts import PARTIES, TEMPLATE, simulate
@@ -91,3 +92,16 @@ def test_script_that_lives_for_one_round_keeps_its_own_model_and_is_told(tmp_pat
 
     assert read_models(tmp_path, "a") == {1: 0.5}
     assert "still this site's own" in (tmp_path / "run/logs/party-a.log").read_text()
+
+
+def test_resumed_run_continues_with_the_global_models(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    programs = {"p": {"command": ["python", "train.py", "{target}"], "folder": tmp_path}}
+    for rounds in (2, 3):
+        plan = hs.Plan(hs.FedAvg(rounds=rounds, cohort=2), hs.learners.Script(program="p"))
+        run = hs.simulate(plan, hs.data.local(PARTIES), programs=programs, folder=tmp_path / "run", resume=rounds == 3)
+        run.raise_if_failed()
+
+    assert read_models(tmp_path, "a") == pytest.approx(GLOBAL_MODELS)
+    saved = load_file(tmp_path / "run/logs/party-a.output/federated.safetensors")
+    assert saved["w"][0] == pytest.approx(GLOBAL_MODELS[3])
