@@ -145,3 +145,33 @@ def test_sandbox_is_named_only_for_errors_that_it_can_cause(tmp_path, code, is_b
     with pytest.raises(hs.errors.HansaError) as raised:
         simulate_bundle(tmp_path, code.format(outside=str(tmp_path / "outside.txt"))).raise_if_failed()
     assert ("It ran in a sandbox" in str(raised.value)) == is_blamed
+
+
+FLOWER_APP = f"""
+import numpy as np
+from flwr.client import NumPyClient
+from flwr.clientapp import ClientApp
+
+class Client(NumPyClient):
+    def fit(self, parameters, config):
+        exec({START_WORKER!r})
+        return [parameters[0] + 1], 1, {{}}
+
+def build():
+    return {{"w": np.zeros(1)}}
+
+app = ClientApp(client_fn=lambda context: Client().to_client())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_bundled", [True, False])
+def test_flower_app_starts_workers(tmp_path, monkeypatch, is_bundled):
+    pytest.importorskip("flwr")
+    (tmp_path / "forking_app.py").write_text(FLOWER_APP)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    learner = hs.learners.Flower(app="forking_app:app", initial="forking_app:build")
+    protocol = hs.FedAvg(rounds=1, cohort=1, evaluation=hs.Evaluation(parties=0))
+    plan = hs.Plan(protocol, learner, code=tmp_path) if is_bundled else hs.Plan(protocol, learner)
+    assert hs.simulate(plan, hs.data.local({"a": {}})).raise_if_failed().params.flat == pytest.approx([1])
