@@ -184,6 +184,8 @@ def test_an_approval_at_the_deadline_leaves_time_for_the_surveys(tmp_path, plan,
 
 @pytest.mark.parametrize("outcome", ["stopped", "left out"])
 def test_a_request_that_was_not_delivered_is_withdrawn(tmp_path, plan, surveys, monkeypatch, outcome):
+    plan = plan.replace('name = "secure_sum"', 'name = "secure_sum"\ntwo_parties = true')
+
     async def scenario():
         async with start(tmp_path) as fed:
             west = fed.nodes["west"]
