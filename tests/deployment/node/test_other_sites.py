@@ -13,7 +13,7 @@ from tests.deployment.federation import ANYTHING, drive, federation, iris
 from tests.deployment.node.reviews import flatten, make_facts, make_request, parse
 
 PLAN = """
-protocol = { name = "fedavg", rounds = 1 }
+protocol = { name = "fedavg", rounds = 1, cohort = COHORT }
 learner = "softmax"
 aggregation = [{ name = "clip", clip_norm = 10.0 }, { name = "secure_sum" }]
 """
@@ -36,7 +36,7 @@ def test_site_is_new_until_a_run_with_it_has_begun(tmp_path):
 
             async def ask(n_sites, *, approve):
                 node = fed.nodes["node-0"]
-                run = await fed.submit(PLAN, parties=tuple(fed.names[:n_sites]))
+                run = await fed.submit(PLAN.replace("COHORT", str(n_sites)), parties=tuple(fed.names[:n_sites]))
                 await fed.until(lambda: node.runs.state(run) == "pending", "the owner is asked")
                 (pending,) = node.offers.pending()
                 if approve:
