@@ -74,6 +74,7 @@ _ALLOW_ALL: Final = Policy(
     published_constructions_only=False,
     check_every_delta=False,
     hold_retraining=False,
+    allow_exact_histograms=True,
 )
 
 

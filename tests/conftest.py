@@ -179,6 +179,14 @@ def offload_every_batch() -> Generator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
+def fix_secret_noise() -> Generator[None]:
+    """Give every private simulation in this process the same secret key, so that no test passes or fails by chance."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("hansa.simulation.noise_key.draw_key", lambda: bytes(range(32)))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
 def memoize_ristretto() -> Generator[None]:
     """Remember the results of libsodium's pure functions, because simulations of one plan repeat the same PSI and base OT."""
     group = importlib.import_module("hansa.crypto.primitives.ristretto255")

@@ -14,6 +14,7 @@ from hansa.core.out_of_memory import REMEDY, is_out_of_memory
 from hansa.deployment.hub.authentication import describe_internal_error
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.learners import Softmax
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, regression
 from tests.deployment.federation import TWO, drive, federation
 
@@ -80,7 +81,7 @@ def test_other_errors_are_not_taken_for_it():
 )
 def test_simulation_says_what_to_reduce(monkeypatch, allocate, target, settings):
     monkeypatch.setattr(target, allocate)
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=2), LeastSquares()), regression((6, 9)), **settings)
+    run = try_simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=2), LeastSquares()), regression((6, 9)), **settings)
 
     assert run.status == "failed"
     assert "out of memory" in str(run.error) and REMEDY in str(run.error)
@@ -92,7 +93,7 @@ def test_simulation_says_what_to_reduce(monkeypatch, allocate, target, settings)
 def test_worker_of_a_simulation_says_what_to_reduce(monkeypatch, allocate):
     monkeypatch.setattr(Softmax, "fit_many", allocate)
     data = hs.data.from_function(lambda _: (np.eye(4), np.arange(4) % 2), parties=4)
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=4), Softmax(classes=2)), data, workers=2)
+    run = try_simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=4), Softmax(classes=2)), data, workers=2)
 
     assert "in a worker process" in run.failures[0].traceback
     assert "out of memory" in str(run.error) and REMEDY in str(run.error)

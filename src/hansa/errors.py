@@ -42,7 +42,7 @@ import heapq
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
-from typing import Self
+from typing import Any, Self
 
 __all__ = [
     "AuditError",
@@ -104,9 +104,11 @@ class HansaError(Exception):
 
     Attributes:
         code: the :class:`~hansa.core.codes.Code` of an error that Hansa handles differently from others of its class.
+        run: the failed :class:`~hansa.Run`, if :func:`hansa.simulate` has raised the error for one; otherwise None.
     """
 
     code: object = None
+    run: Any = None
 
     def __init__(self, *args: object) -> None:
         super().__init__(*(hide_url_secrets(arg) if isinstance(arg, str) else arg for arg in args))

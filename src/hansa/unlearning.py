@@ -49,7 +49,7 @@ from hansa.simulation.recording.influence import trace_influence
 from hansa.simulation.removed_parties import WithoutParty, split_off_removed
 from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation
-from hansa.simulation.simulate import simulate
+from hansa.simulation.simulate import try_simulate
 
 __all__ = ["UnlearningResult", "unlearn_party"]
 
@@ -218,7 +218,7 @@ def unlearn_party(
     for name in removed:
         retained = WithoutParty(retained, name)
 
-    run = simulate(plan, retained, inputs=starts, settings=settings, folder=out, resume=bool(since), progress=False)
+    run = try_simulate(plan, retained, inputs=starts, settings=settings, folder=out, resume=bool(since), progress=False)
     if isinstance(run.error, QuorumNotReached):
         raise ConfigError(
             f"without {party}, round {run.error.round} misses its quorum; retrain from scratch with a lower quorum, "

@@ -7,6 +7,7 @@ from torch import nn
 
 import hansa as hs
 from hansa.errors import ConfigError
+from hansa.simulation.simulate import try_simulate
 
 X = np.random.default_rng(0).normal(size=(120, 4)).astype(np.float32)
 DATA = hs.data.arrays(1000 * X + 5000, (X[:, 0] > 0).astype(int)).partition(hs.data.Dirichlet(alpha=5.0), parties=6)
@@ -50,7 +51,7 @@ def batch_norm():
 
 
 def simulate(model, aggregation, protocol=FEDAVG):
-    return hs.simulate(hs.Plan(protocol, hs.learners.Torch(model=model), aggregation), DATA, progress=False)
+    return try_simulate(hs.Plan(protocol, hs.learners.Torch(model=model), aggregation), DATA, progress=False)
 
 
 @pytest.mark.slow(except_for=["local-protocol5", "skellam-protocol2"])

@@ -18,6 +18,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Dense, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
+from hansa.simulation.simulate import try_simulate
 
 DATA = hs.data.arrays(np.zeros((12, 1)), np.arange(12) % 2).partition(hs.data.IID(), parties=3, test=0.0)
 
@@ -47,7 +48,7 @@ class UnbatchedLearner(BatchNormLearner):
 
 
 def run(protocol: Any, aggregation: Any, learner: Any = None, **settings: Any) -> hs.Run:
-    return hs.simulate(hs.Plan(protocol, learner or BatchNormLearner(), aggregation), DATA, **settings)
+    return try_simulate(hs.Plan(protocol, learner or BatchNormLearner(), aggregation), DATA, **settings)
 
 
 NO_EVALUATION = hs.Evaluation(every=0, parties=0)

@@ -29,6 +29,7 @@ from hansa.analytics import (
 from hansa.analytics.rounds.messages import Question
 from hansa.errors import ConfigError, PlanError, RunError
 from hansa.simulation import Crash, FaultPlan
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from tests.analytics.query_data import AGE, DATA, GRID, NAMES, ROWS, TIME, X, Y, answer
 
@@ -90,7 +91,7 @@ def test_secure_sums_with_and_without_a_party_are_never_both_revealed() -> None:
     ends = set()
     for at in (0.5, 3.5, 5.0):  # in the first round, in the second, and after the answer
         faults = FaultPlan(crashes=(Crash("client-2", at=at),), delay=(0.6, 0.6))
-        run = hs.simulate(plan(Statistics(("age",)), SECURE, quorum=0.5, deadline=60.0), DATA, faults=faults)
+        run = try_simulate(plan(Statistics(("age",)), SECURE, quorum=0.5, deadline=60.0), DATA, faults=faults)
         assert not any("restarts" in report.note for report in run.history[1:])
         ends.add(run.status)
     assert ends == {"completed", "failed"}
@@ -98,7 +99,7 @@ def test_secure_sums_with_and_without_a_party_are_never_both_revealed() -> None:
 
 def test_small_counts_appear_in_no_view() -> None:
     rare = Histogram("age", (float(np.sort(AGE)[3]), 60.0))
-    open_run = hs.simulate(plan(rare, deadline=5.0), DATA, record=("server",))
+    open_run = try_simulate(plan(rare, deadline=5.0), DATA, record=("server",))
     assert open_run.status == "failed" and "small cell" in open_run.cause
     assert "client" not in open_run.cause and not open_run.failures  # a name would tell who has the rare rows
     secure = answer(rare, aggregation=SECURE, min_rows=5)
@@ -136,7 +137,7 @@ def test_sums_that_determine_rows_are_not_sent() -> None:
     result = np.real(basis @ info_a @ np.linalg.eig(np.linalg.solve(info_a, info_b))[1])
     rows = (result[1:] / result[0]).T
     np.testing.assert_allclose(rows[rows[:, 0].argsort()], few[few[:, 0].argsort()], atol=1e-3)
-    run = hs.simulate(plan(query, deadline=5.0), data, record=("server",))
+    run = try_simulate(plan(query, deadline=5.0), data, record=("server",))
     assert run.status == "failed" and "small cell" in run.cause
     *_, moments = run.view("server").of(Contribution)
     assert np.count_nonzero(moments.delta.array) == 2  # the flag for withheld sums, and the roll call
@@ -217,7 +218,7 @@ def test_invalid_queries_are_rejected(make: Any, error_text: str) -> None:
     ],
 )
 def test_client_failure_reason_is_reported_locally(query: Query, aggregation: Any, reason: str) -> None:
-    run = hs.simulate(plan(query, aggregation, deadline=5.0, max_abs_sum=1e5), DATA)
+    run = try_simulate(plan(query, aggregation, deadline=5.0, max_abs_sum=1e5), DATA)
     assert run.status == "failed" and reason in run.failures[0].traceback
 
 

@@ -13,6 +13,7 @@ from hansa.analytics import Analysis, Contingency, Cox, GroupComparison, Regress
 from hansa.analytics.inference import event_times
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError, DataError, RunError
+from hansa.simulation.simulate import try_simulate
 
 pd = pytest.importorskip("pandas")
 
@@ -394,7 +395,7 @@ def test_separation_is_reported_when_a_linear_program_finds_it():
         signed = np.column_stack([np.ones(40), x]) * (2 * y - 1)[:, None]
         separable = optimize.linprog(-signed.sum(axis=0), -signed, np.zeros(40), bounds=(-1, 1)).fun < -1e-7
         data = hs.data.arrays(x, y, features=[*"abc"]).partition(hs.data.IID(), parties=1)
-        run = hs.simulate(hs.Plan(Analysis(query=Regression((*"abc",), family="logistic"), min_rows=1)), data)
+        run = try_simulate(hs.Plan(Analysis(query=Regression((*"abc",), family="logistic"), min_rows=1)), data)
         reported = "perfect separation" in str(run.error)
         assert reported or (run.status == "completed" and not separable)
         if reported and not separable:  # the maximum is finite, but the likelihood is flat around it

@@ -9,6 +9,7 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, Correlation, Statistics
 from hansa.analytics.rounds.questions import QuestionReader
+from hansa.simulation.simulate import try_simulate
 
 COLUMNS = ("age", "dose", "rare")
 QUERIES = [Statistics(COLUMNS), Statistics(COLUMNS, (-4.0,) * 3, (4.0,) * 3, bins=2), Correlation(COLUMNS[:2])]
@@ -30,7 +31,7 @@ def data(tmp_path):
 
 
 def describe_outcome(query, data):
-    run = hs.simulate(hs.Plan(Analysis(query=query, quorum=0.25)), data, progress=False)
+    run = try_simulate(hs.Plan(Analysis(query=query, quorum=0.25)), data, progress=False)
     return run.status, run.cause, repr(run.results.get("server"))
 
 

@@ -13,6 +13,7 @@ import hansa as hs
 from hansa.data.readers import csv as text_file
 from hansa.data.readers import table as text_table
 from hansa.errors import DataError
+from hansa.simulation.simulate import try_simulate
 
 TABLE = "name,born,calls\nAda,1815,7.5\nBob,1999,2\nEve,1980,3\n"
 
@@ -83,11 +84,11 @@ def test_missing_keep_preserves_nan(accounts: str, tmp_path: Path) -> None:
     np.testing.assert_array_equal(table.x[3:], [[np.nan, 4], [1990, np.nan]])
     with pytest.raises(DataError, match="choose missing=drop or missing=mean"):  # only a prediction accepts it
         strict = hs.Plan(hs.vertical.MPCRegression(), preparation={"missing": "error"})
-        hs.simulate(strict, {"guest": table, "host": hs.data.load(accounts, ids="name")})
+        try_simulate(strict, {"guest": table, "host": hs.data.load(accounts, ids="name")})
     with pytest.raises(DataError, match="cannot be combined with standardize"):
         hs.data.arrays([[1.0], [2.0]], [0, 1], missing="keep", standardize="global")
     with pytest.raises(DataError, match="'0' is inf"):
         hs.data.arrays([[np.inf]], None, ids=["Ada"], missing="keep")
     parties = {"guest": hs.data.arrays([[1.0], [2.0]], [0, 1], ids=["Kim", "Lea"]), "host": table}
-    error = hs.simulate(hs.Plan(hs.vertical.VerticalRegression(security_level="toy")), parties).error
+    error = try_simulate(hs.Plan(hs.vertical.VerticalRegression(security_level="toy")), parties).error
     assert "'host' has missing values" in str(error)

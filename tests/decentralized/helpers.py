@@ -7,13 +7,14 @@ from typing import Any, Final
 
 import numpy as np
 
-from hansa import Plan, simulate
+from hansa import Plan
 from hansa.core.protocol import Protocol
 from hansa.core.rng import Key
 from hansa.decentralized.mixing import mixing_matrix
 from hansa.decentralized.topology import Topology
 from hansa.learners.optimizers import SGD
 from hansa.simulation import Run
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, SmallData, regression
 from hansa.testing.small_data import Vector
 
@@ -25,7 +26,7 @@ DATA: Final = regression((9, 12, 6, 8, 11, 7), names=PEERS)
 
 
 def run(protocol: Protocol, data: SmallData = DATA, **settings: Any) -> Run:
-    return simulate(Plan(protocol, LEARNER), data, **settings)
+    return try_simulate(Plan(protocol, LEARNER), data, **settings)
 
 
 def models(outcome: Run) -> Vector:

@@ -8,6 +8,7 @@ from hansa.decentralized import D2, Choco, ExactDiffusion, Exponential, GoSGD, G
 from hansa.deployment.guard.egress import NodeEgress
 from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import round_of
+from hansa.simulation.simulate import try_simulate
 from tests.decentralized.helpers import DATA, LEARNER
 from tests.deployment.federation import drive, federation
 
@@ -87,7 +88,7 @@ class Interrupter:
 @pytest.mark.parametrize("name", METHODS)
 def test_interrupted_simulation_can_be_extended(name, tmp_path):
     def simulate(rounds, **options):
-        return hs.simulate(hs.Plan(METHODS[name](rounds), LEARNER), DATA, progress=False, **options)
+        return try_simulate(hs.Plan(METHODS[name](rounds), LEARNER), DATA, progress=False, **options)
 
     assert simulate(ROUNDS, folder=tmp_path / "run", trackers=[Interrupter()]).status == "interrupted"
     extended = simulate(ROUNDS + 3, folder=tmp_path / "run", resume=True).raise_if_failed()

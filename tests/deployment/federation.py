@@ -78,7 +78,7 @@ DATA = "iris"
 ANYTHING = Policy(
     protocols=("*",), learners=("*",), submitters=("*",), data=("*",), aggregators=("*",), min_parties=1,
     approval="automatic", min_key_level="toy", expressions="any", published_constructions_only=False,
-    hold_retraining=False,
+    hold_retraining=False, allow_exact_histograms=True,
 )  # fmt: skip
 PLAN = """
 name = "trial"

@@ -19,7 +19,6 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-import hansa
 from hansa import plan as plans
 from hansa.config import registry
 from hansa.core.capabilities import Capabilities, get_capabilities
@@ -32,6 +31,7 @@ from hansa.core.update import Update
 from hansa.learners.optimizers import Optimizer
 from hansa.plan import Plan
 from hansa.simulation import Run
+from hansa.simulation.simulate import try_simulate
 from tests.deployment.federation import Federation, drive, federation, iris
 from tests.required_settings import is_required
 
@@ -150,7 +150,7 @@ def simulate_plan(text: str, one_by_one: bool = True) -> Run:
         plan = dataclasses.replace(
             plan, learner=UnbatchedLearner(learner, learner.optimizer, learner.epochs, learner.batch_size)
         )
-    run = hansa.simulate(plan, iris())
+    run = try_simulate(plan, iris())
     assert run.status == "completed", run.cause
     return run
 

@@ -19,6 +19,7 @@ from hansa.deployment.wire.timeline import Timeline
 from hansa.deployment.wire.waiting import Wait, find_waits
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.simulation.engine.party import SimulatedParty
+from hansa.simulation.simulate import try_simulate
 from tests.deployment.federation import ANYTHING, DATA, TWO, drive, federation, iris
 from tests.deployment.hub.lifecycle import failing_roles
 from tests.deployment.hub.lifecycle.waiting_runs import (
@@ -179,7 +180,7 @@ def test_simulated_quorum_error_has_the_partys_exception(monkeypatch):
 
     monkeypatch.setattr(SimulatedParty, "send", fail_to_contribute)
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=4), hs.learners.Softmax(), hs.clip(1.0) | hs.secure_sum())
-    run = hs.simulate(plan, iris())
+    run = try_simulate(plan, iris())
     assert isinstance(run.error, QuorumNotReached) and isinstance(run.error.__cause__, ZeroDivisionError)
 
 

@@ -18,6 +18,7 @@ from hansa.distillation.fedgkt import Features, ServerScores
 from hansa.distillation.training import train_chain
 from hansa.errors import PlanError, QuorumNotReached
 from hansa.learners import MLP, Softmax
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.testing.interception import tampered
 from tests.distillation.blobs import DATA
@@ -86,11 +87,11 @@ def test_malformed_features_are_rejected_by_party(field: str, value: Array, erro
         return replace(message, **{field: Tensor(value)}) if is_target else message
 
     config = plan(rounds=1)
-    run = hs.simulate(hs.Plan(tampered(config.protocol, corrupt), config.learner), DATA, progress=False)
+    run = try_simulate(hs.Plan(tampered(config.protocol, corrupt), config.learner), DATA, progress=False)
     assert run.metrics["contributors"] == 3
     assert "client-1: " in run.history[-1].note and error_text in run.history[-1].note
     strict = plan(rounds=1, quorum=1.0)
-    error = hs.simulate(hs.Plan(tampered(strict.protocol, corrupt), strict.learner), DATA, progress=False).error
+    error = try_simulate(hs.Plan(tampered(strict.protocol, corrupt), strict.learner), DATA, progress=False).error
     assert isinstance(error, QuorumNotReached) and "client-1" in str(error)
 
 

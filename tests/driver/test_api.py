@@ -12,6 +12,7 @@ from hansa.core.rng import Key
 from hansa.errors import ConfigError, PlanError
 from hansa.privacy import PrivacyBudget
 from hansa.simulation import Crash, FaultPlan
+from hansa.simulation.simulate import try_simulate
 from tests.driver.iris import LEARNER, LENGTH, iris
 
 
@@ -24,7 +25,7 @@ def average(fed):
 
 def drive(main, aggregation=None, *, learner=LEARNER, privacy=None, rounds=3, **settings):
     plan = hs.Plan(hs.Driven(main=main, rounds=rounds, **settings), learner, aggregation or hs.mean(), privacy=privacy)
-    return hs.simulate(plan, iris())
+    return try_simulate(plan, iris())
 
 
 AGGREGATIONS = {
@@ -155,7 +156,7 @@ def test_dropout_follows_the_quorum(settings, contributors):
 
     absent = iris().names[1]
     plan = hs.Plan(hs.Driven(main=main, rounds=1, **settings), LEARNER)
-    run = hs.simulate(plan, iris(), faults=FaultPlan(crashes=(Crash(absent, 0.0),)))
+    run = try_simulate(plan, iris(), faults=FaultPlan(crashes=(Crash(absent, 0.0),)))
 
     if contributors is None:
         assert run.status == "failed" and absent in run.cause

@@ -32,6 +32,7 @@ from hansa.horizontal.engine.single_client import MODEL_REQUEST
 from hansa.learners import Softmax
 from hansa.learners.flower.learner import Flower
 from hansa.privacy import PrivacyBudget
+from hansa.simulation.simulate import try_simulate
 from hansa.testing.fake_party import FakeParty
 from hansa.testing.interception import Timeline, tampered
 from tests.deployment.federation import drive
@@ -275,7 +276,7 @@ def run_with_one_party_singled_out(plan, kind, changes):
     timeline = Timeline()
     protocol = timeline.watch(tampered(plan.protocol, rewrite))
     try:
-        status = hs.simulate(replace(plan, protocol=protocol), DATA).status
+        status = try_simulate(replace(plan, protocol=protocol), DATA).status
     except RunError:
         status = "failed"
 

@@ -7,6 +7,7 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Statistics
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from tests.driver.iris import LEARNER, LENGTH, iris
 
@@ -48,9 +49,9 @@ class Workflow:
 
 def interrupt(workflow, folder, **settings):
     plan = workflow.make_plan(**settings)
-    run = hs.simulate(plan, iris(), folder=folder, checkpoint_every=1)
+    run = try_simulate(plan, iris(), folder=folder, checkpoint_every=1)
     assert "the disk is full" in run.cause
-    return run, lambda **more: hs.simulate(plan, iris(), folder=folder, checkpoint_every=1, resume=True, **more)
+    return run, lambda **more: try_simulate(plan, iris(), folder=folder, checkpoint_every=1, resume=True, **more)
 
 
 @pytest.mark.parametrize("checkpoints", [False, True])

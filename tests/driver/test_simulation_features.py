@@ -7,6 +7,7 @@ import hansa as hs
 from hansa.attacks.poisoning import ALIE, LabelFlip, SignFlip
 from hansa.auditing.robustness import audit_attacks
 from hansa.errors import ConfigError, HansaError, ResumeError
+from hansa.simulation.simulate import try_simulate
 from hansa.unlearning import unlearn_party
 from tests.generated import small_driver
 from tests.generated.protocols.recipes import write_tables
@@ -114,7 +115,7 @@ def train_five_rounds(fed):
 @pytest.mark.slow
 def test_driver_that_ran_out_of_rounds_resumes_with_more(tmp_path):
     options = {"folder": tmp_path, "checkpoint_every": 1}
-    failed = hs.simulate(make_plan(main=train_five_rounds), DATA, **options)
+    failed = try_simulate(make_plan(main=train_five_rounds), DATA, **options)
     assert "raise [protocol] rounds" in failed.cause
 
     with pytest.raises(ResumeError, match="rounds"):

@@ -22,6 +22,7 @@ from hansa.horizontal.engine.local_baselines import estimate_log_prior
 from hansa.plan import DataSpec
 from hansa.privacy.statement import statement
 from hansa.simulation import Simulation
+from hansa.simulation.simulate import try_simulate
 from tests.generated.pairwise_components import (
     PARTIES,
     build,
@@ -224,7 +225,7 @@ def test_vertical_protocol_rejects_what_it_would_ignore(name, table):
 
 
 def test_weights_of_a_host_are_rejected(table):
-    run = hs.simulate(
+    run = try_simulate(
         hs.Plan(build("protocols", "secureboost", security_level="toy")), load_vertical(table, host="&weight=time")
     )
     assert run.status == "failed" and not run.history

@@ -13,12 +13,12 @@ import warnings
 import numpy as np
 import pytest
 
-import hansa as hs
 from hansa.artifacts.saved_run import read_run
 from hansa.core.pipeline import stages
 from hansa.core.privacy.events import Mechanism
 from hansa.errors import ConfigError, DataError
 from hansa.export import export
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import loopback
 from tests.generated.pairwise_components import (
     ROWS,
@@ -116,7 +116,7 @@ def tables(tmp_path_factory):
 def simulate(plan, data, tables, **options):
     if hasattr(plan.protocol, "generated"):
         options["public"] = f"csv:{tables}/held_out.csv?target=y&drop=site"
-    return hs.simulate(plan, data, progress=False, **options)
+    return try_simulate(plan, data, progress=False, **options)
 
 
 def measure_accuracy(run):

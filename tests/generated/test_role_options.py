@@ -21,6 +21,7 @@ from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import ConfigError, DataError
 from hansa.simulation.parties import assign_for_plan
 from hansa.simulation.plan_data import load_role_data
+from hansa.simulation.simulate import try_simulate
 from hansa.vertical.engine.preprocessing import fit_preprocessor
 from tests.deployment.federation import ANYTHING, drive
 from tests.deployment.table_sites import fetch_run, start_sites
@@ -248,7 +249,7 @@ def test_nodes_that_bind_only_files_reach_the_metrics_of_the_simulation(tmp_path
     view, metrics, shown = submit(tmp_path, plan, replace(ANYTHING, expressions="any"))
 
     assert view.status == "completed", view.cause
-    assert metrics == pytest.approx(hs.simulate(plan, progress=False).metrics)
+    assert metrics == pytest.approx(try_simulate(plan, progress=False).metrics)
     assert [item.text for item in shown["bank"].items] == ["ids = loan", "target = default", "weight = cost"]
     assert shown["shop"].columns == ("loan", "family")
 

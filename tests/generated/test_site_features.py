@@ -8,6 +8,7 @@ import pytest
 
 import hansa as hs
 from hansa.data.site.binding import Binding
+from hansa.simulation.simulate import try_simulate
 from tests.deployment.federation import drive
 from tests.deployment.table_sites import start_sites
 from tests.generated.rehearsals import POLICY
@@ -53,7 +54,7 @@ async def run_on_nodes(folder, plan, per_site_output):
 @pytest.mark.parametrize("case", [*NAMING, *ORDINARY])
 def test_only_a_constant_that_no_other_site_has_is_refused(tmp_path, case):
     plan = write_plan(tmp_path, *(NAMING | ORDINARY)[case])
-    rehearsal = " ".join(hs.simulate(plan, progress=False).rehearsal)
+    rehearsal = " ".join(try_simulate(plan, progress=False).rehearsal)
     view = drive(run_on_nodes(tmp_path, plan, per_site_output=False))
 
     assert view.status == ("failed" if case in NAMING else "completed")

@@ -5,6 +5,7 @@ import pytest
 import hansa as hs
 from hansa.artifacts import model_file
 from hansa.artifacts.unfinished_model import read_mark
+from hansa.simulation.simulate import try_simulate
 from tests.generated.small_learners import make_data
 from tests.generated.small_protocols import build_cheapest_learner, build_protocol, list_horizontal_protocols
 from tests.generated.stable import stable_protocol
@@ -29,7 +30,7 @@ class Interruption:
 
 def simulate(name, rounds, **options):
     plan = hs.Plan(build_protocol(name, rounds=rounds), build_cheapest_learner(name))
-    return hs.simulate(plan, make_data(), **options)
+    return try_simulate(plan, make_data(), **options)
 
 
 @pytest.mark.slow(except_for=["fedavg"])

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from hansa import Evaluation, Plan, simulate
+from hansa import Evaluation, Plan
 from hansa.aggregation import mean
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.data import FederatedData
 from hansa.simulation import Run
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, laws
 from hansa.testing.small_data import Vector
 
@@ -25,7 +26,7 @@ def run(
     **settings: Any,
 ) -> Run:
     """Simulate a protocol and record the server's view. Failures are returned in the run's ``error``."""
-    return simulate(Plan(protocol, learner, aggregation), data, **{"record": ("server",), **settings})
+    return try_simulate(Plan(protocol, learner, aggregation), data, **{"record": ("server",), **settings})
 
 
 def model(outcome: Run) -> Vector:

@@ -14,6 +14,7 @@ from hansa.artifacts import model_file
 from hansa.core.params import Params
 from hansa.errors import ConfigError, RunError
 from hansa.horizontal import Cyclic
+from hansa.simulation.simulate import try_simulate
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(120, 4))
@@ -93,7 +94,7 @@ def test_untriggerable_stop_rule_is_rejected_up_front(stop: hs.EarlyStopping, mo
 def test_early_stop_on_training_loss_and_error_on_misspelled_metric() -> None:
     def run(metric: str) -> hs.Run:
         stop = hs.EarlyStopping(metric, target=0.65)
-        return hs.simulate(hs.Plan(PROTOCOLS["fedavg"](stop=stop), STABLE), DATA)
+        return try_simulate(hs.Plan(PROTOCOLS["fedavg"](stop=stop), STABLE), DATA)
 
     losses = run("train_loss").raise_if_failed().curve("train_loss")
     assert losses[0][1] > 0.65 >= losses[-1][1], "a smaller loss is better"

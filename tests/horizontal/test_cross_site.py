@@ -16,6 +16,7 @@ from hansa.errors import QuorumNotReached
 from hansa.horizontal import SiteEvaluation
 from hansa.horizontal.cross_site import CrossSiteEvaluation, Measure, TrainAlone, TrainedAlone
 from hansa.simulation.engine.network import FaultPlan, NetworkPartition
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 
 DATA = hs.data.load("sklearn:iris", standardize="global").partition(hs.data.Dirichlet(1.0), parties=3, seed=1)
@@ -62,7 +63,7 @@ def test_models_are_anonymous_and_dropouts_count_against_quorum() -> None:
     }
     laws.discloses_only(PLAN, DATA, received, single_updates={"server", "client"})
     faults = FaultPlan(partitions=(NetworkPartition((DATA.names[0],), 0.0, math.inf),))
-    assert isinstance(hs.simulate(PLAN, DATA, faults=faults).error, QuorumNotReached)
+    assert isinstance(try_simulate(PLAN, DATA, faults=faults).error, QuorumNotReached)
     lenient = hs.Plan(CrossSiteEvaluation(deadline=20.0, quorum=0.6), LEARNER)
     table = hs.simulate(lenient, DATA, faults=faults).raise_if_failed().results["server"]
     assert table.parties == table.models == [*DATA.names[1:]]

@@ -14,6 +14,7 @@ from hansa.learners.evaluation.assessing import assess
 from hansa.learners.evaluation.score_bands import add_rank_correction, choose_bands, hide_classes
 from hansa.learners.evaluation.score_totals import make_layout, sum_scores
 from hansa.learners.evaluation.within_sites import WithinSums
+from hansa.simulation.simulate import try_simulate
 
 
 @pytest.fixture
@@ -48,10 +49,10 @@ def evaluate(classes, sizes, aggregation=hs.secure_sum, **settings):
     data = hs.data.from_parties(sites)
     learner = hs.learners.Softmax() if classes else hs.learners.Linear()
     training = hs.FedAvg(rounds=3, cohort=len(sizes), evaluation=hs.Evaluation(parties=0))  # it sends no totals
-    trained = hs.simulate(hs.Plan(training, learner), data)
+    trained = try_simulate(hs.Plan(training, learner), data)
 
     plan = hs.Plan(ModelEvaluation(rows="held_out", **settings), learner, aggregation())
-    run = hs.simulate(plan, data, inputs={"model": trained})
+    run = try_simulate(plan, data, inputs={"model": trained})
 
     tests = [data.shard(site).test for site in range(len(sizes))]
     outputs = [learner.predict(trained.params, test.x) for test in tests]

@@ -8,6 +8,7 @@ from sklearn.metrics import accuracy_score, roc_auc_score
 import hansa as hs
 from hansa.deployment.guard.policy import Policy, RunRequest, list_obstacles
 from hansa.horizontal.model_evaluation import ModelEvaluation, digest_weights
+from hansa.simulation.simulate import try_simulate
 
 LEARNER = hs.learners.Softmax()
 
@@ -38,7 +39,7 @@ def test_pooled_figures_match_scikit_learn(data, trained, aggregation):
 
 
 def test_sites_score_no_other_model_than_the_pinned_one(data, trained):
-    run = hs.simulate(hs.Plan(ModelEvaluation(weights=digest_weights(trained.params)), LEARNER), data)
+    run = try_simulate(hs.Plan(ModelEvaluation(weights=digest_weights(trained.params)), LEARNER), data)
 
     assert run.status == "failed"
     assert "another model" in f"{run.cause} {run.failures}"

@@ -20,6 +20,7 @@ from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples, Shard
 from hansa.errors import ConfigError, DataError, PlanError
 from hansa.horizontal import Evaluation, PersonalizationBaselines
+from hansa.simulation.simulate import try_simulate
 from tests.generated import small_driver
 
 X = np.random.default_rng(0).normal(size=(36, 3)).astype(np.float32)
@@ -176,7 +177,7 @@ def test_pair_completes_or_is_rejected_before_round_one(name, is_lazy, tmp_path,
         if (protocol := make_protocol(protocol_name)) is None:
             continue
         try:
-            run = hs.simulate(hs.Plan(protocol, learner), data, workers=1, progress=False, programs=programs)
+            run = try_simulate(hs.Plan(protocol, learner), data, workers=1, progress=False, programs=programs)
         except ConfigError, DataError:
             continue
         if run.status == "failed" and "head" in run.cause and not run.history:

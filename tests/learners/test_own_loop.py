@@ -16,6 +16,7 @@ from hansa.errors import ConfigError
 from hansa.horizontal import Ditto, FedBN
 from hansa.learners import Torch, TorchLoop
 from hansa.learners.torch.loop.counted_batches import move_batch
+from hansa.simulation.simulate import try_simulate
 from tests.learners import loop_programs as programs
 
 KEY = Key.root(0)
@@ -28,7 +29,7 @@ NEED_TORCHSCRIPT = ("segmentation", "graphs")  # MONAI and PyTorch Geometric use
 
 def simulate(protocol, aggregation=None, data=IMAGES, workers=1, **settings):
     learner = TorchLoop(**{"model": programs.make_convnet, "train": programs.train_convnet, **settings})
-    return hs.simulate(hs.Plan(protocol, learner, aggregation or hs.mean()), data, workers=workers, progress=False)
+    return try_simulate(hs.Plan(protocol, learner, aggregation or hs.mean()), data, workers=workers, progress=False)
 
 
 def fit(data, **settings):
@@ -100,7 +101,7 @@ def test_client_level_dp_needs_local_or_frozen_statistics(buffers):
         hs.clip(1.0) | hs.mean("uniform"),
         privacy=hs.privacy.PrivacyBudget(epsilon=8.0, unit="client"),
     )
-    run = hs.simulate(plan, IMAGES, workers=1, progress=False)
+    run = try_simulate(plan, IMAGES, workers=1, progress=False)
     if buffers == "average":
         assert "buffers = 'frozen'" in run.cause and not seen
     else:

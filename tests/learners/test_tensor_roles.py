@@ -28,6 +28,7 @@ from hansa.horizontal.engine.local_tensors import expand_vector, omit_local_tens
 from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits
 from hansa.horizontal.engine.server import Synchronous
 from hansa.privacy import BLT
+from hansa.simulation.simulate import try_simulate
 from tests.required_settings import is_required
 
 RNG = np.random.default_rng(0)
@@ -233,7 +234,7 @@ def test_dp_on_lazy_data_keeps_buffers_unchanged_and_logs_a_discarded_change(mov
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), make_learner(lambda: WithTable(moves=moves)), noised)
     assert (hs.simulate(plan, make_lazy_parties()).raise_if_failed().params["table"] == 1).all()
     assert logged == ["table", "table"] * moves
-    rejected = hs.simulate(hs.Plan(plan.protocol, make_learner(), noised), make_lazy_parties())
+    rejected = try_simulate(hs.Plan(plan.protocol, make_learner(), noised), make_lazy_parties())
     assert "'norm.running_mean', 'norm.running_var')" in f"{rejected.cause} {rejected.failures}"
 
 

@@ -15,6 +15,7 @@ import hansa as hs
 from hansa.monitoring import RoundRecord, RunEnd, RunInfo
 from hansa.monitoring import display as screen
 from hansa.monitoring.display import Notebook, progress_trackers
+from hansa.simulation.simulate import try_simulate
 from tests.deployment.federation import iris
 
 PLAN = hs.Plan(hs.FedAvg(rounds=3, cohort=4), hs.learners.Softmax(batch_size=8), name="<b>iris</b>")
@@ -47,7 +48,7 @@ def test_notebook_shows_bar_then_status(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_html_summary_has_curves_and_table() -> None:
-    page = hs.simulate(PLAN, iris(), baselines=True)._repr_html_()
+    page = try_simulate(PLAN, iris(), baselines=True)._repr_html_()
     assert "&lt;b&gt;iris&lt;/b&gt;</strong>: completed after 3 rounds" in page and "<b>" not in page
     assert page.count("<svg") >= 3 and "<polyline" in page and ">test accuracy</th>" in page
     opened: list[str] = []
@@ -56,7 +57,7 @@ def test_html_summary_has_curves_and_table() -> None:
     parser.handle_endtag = opened.remove  # type: ignore[method-assign, assignment]
     parser.feed(page)
     assert set(opened) <= {"br"}
-    assert "failed" in hs.simulate(PLAN, iris(), faults=hs.simulation.FaultPlan(drop=1.0))._repr_html_()
+    assert "failed" in try_simulate(PLAN, iris(), faults=hs.simulation.FaultPlan(drop=1.0))._repr_html_()
 
 
 def test_progress_depends_on_environment(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,6 +39,7 @@ from hansa.privacy import (
 from hansa.privacy.noise_to_signal import noise_ratio
 from hansa.privacy.statement import statement
 from hansa.simulation import Crash, FaultPlan
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import FakeParty, Intercepted, LeastSquares, laws, regression
 
 NOISED = hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(4.0)
@@ -143,7 +144,7 @@ def test_clients_reject_rounds_beyond_budget() -> None:
             greedy.roles(run_plan.learner, run_plan.aggregation)["server"].program if me.name == "server" else original
         )(me)
 
-    run = hs.simulate(replace(run_plan, protocol=Intercepted(run_plan.protocol, greedy_server)), TEN_CLIENTS)
+    run = try_simulate(replace(run_plan, protocol=Intercepted(run_plan.protocol, greedy_server)), TEN_CLIENTS)
     assert run.status == "failed" and len(run.history) == allowed.rounds + 1
     assert f"round {allowed.rounds + 1}" in run.cause and "MessageRefused" in run.cause
 

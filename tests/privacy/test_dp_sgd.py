@@ -32,6 +32,7 @@ from hansa.privacy import PrivacyBudget, account, two_sample_bound
 from hansa.privacy.dp_sgd import PrivateSteps, _round_up, training_key
 from hansa.privacy.statement import statement
 from hansa.simulation.plan_data import load_data
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import FakeParty, LeastSquares, laws, loopback
 from hansa.testing.interception import tampered
 from tests.deployment.adversarial.helpers import capture_logs
@@ -308,7 +309,9 @@ def test_client_enforces_training_limit() -> None:
     def repeat_round(sender: str, to: str, message: Message) -> Message:
         return msgspec.structs.replace(message, round=1) if isinstance(message, TrainTask) else message
 
-    run = hs.simulate(hs.Plan(tampered(protocol, repeat_round), Softmax(batch_size=500, dp_sgd=DPSGDConfig(5.0))), data)
+    run = try_simulate(
+        hs.Plan(tampered(protocol, repeat_round), Softmax(batch_size=500, dp_sgd=DPSGDConfig(5.0))), data
+    )
     errors = {type(failure.error).__name__ for failure in run.failures}
     assert errors == {"MessageRefused"}, run.failures
 

@@ -32,6 +32,7 @@ from hansa.horizontal.engine.server import Synchronous
 from hansa.plan import NoLearner
 from hansa.privacy import BLT, PrivacyBudget
 from hansa.privacy.statement import statement
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import FakeParty, Intercepted
 from tests.simulation.minimal_protocols import LEARNERS, build_minimal_protocol
 
@@ -79,7 +80,7 @@ def make_data(change, parties=12, rows=12):
 
 def observe(plan, data):
     """Return all that a run shows, except the values that are computed from the noised aggregates."""
-    run = hs.simulate(plan, data)
+    run = try_simulate(plan, data)
     records = [
         (record.round, sorted(record.metrics), record.note, record.invited, record.verdicts, record.credits, record.parties,
          {name: value for name, value in record.metrics.items() if name.startswith(("train_", "contributors", "parties"))})
@@ -150,7 +151,7 @@ def test_no_row_makes_a_party_withdraw_from_a_query(name):
     plans = list_plans(Analysis(query=build("queries", name)), NoLearner(), PIPELINES.values())
     assert plans
     for plan, change in product(plans, (None, "huge")):
-        run = hs.simulate(plan, make_data(change, parties=4))
+        run = try_simulate(plan, make_data(change, parties=4))
         assert run.traffic["Question"].messages and "Withdraw" not in run.traffic
         assert "client-" not in (run.cause or "")
 

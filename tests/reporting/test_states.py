@@ -25,6 +25,7 @@ from hansa.deployment.wire.timeline import Timeline
 from hansa.export import model_card
 from hansa.monitoring.run_folder import RunFolder
 from hansa.reporting.report import report
+from hansa.simulation.simulate import try_simulate
 from tests.deployment.federation import drive
 from tests.monitoring.folders import record, write
 from tests.reporting.networked import COLUMNS, DATA, PLANS, UNUSED, hospitals, log_in, visit_states
@@ -134,7 +135,7 @@ def test_simulated_report_in_every_state(tmp_path: Path, kind: str) -> None:
             continue  # the other peers outlive the one that reports
         folder = tmp_path / state
         trackers = [] if error is None else [Interrupt(folder, error)]
-        assert hs.simulate(plan, data, folder=folder, trackers=trackers, progress=False).status == state
+        assert try_simulate(plan, data, folder=folder, trackers=trackers, progress=False).status == state
         pages[state] = report(folder)
     for state, page in pages.items():
         words = check_common(page, kind)

@@ -28,6 +28,7 @@ from hansa.presentation.plain_words import PlainWords
 from hansa.presentation.short_tables import shorten_table
 from hansa.reporting.answer_files import render_answer_files
 from hansa.reporting.report import render_report
+from hansa.simulation.simulate import try_simulate
 from tests.presentation.models import ask, draw_sites
 from tests.reporting.html_page import Page
 from tests.reporting.queries import QUERIES, analyze
@@ -213,7 +214,7 @@ def test_failed_analysis_gives_its_cause_in_words(tmp_path):
     plan = hs.Plan(
         Analysis(query=TableOne(("age",), by="ward"), min_rows=400), aggregation=hs.clip(1.0) | hs.secure_sum()
     )
-    assert "min_rows" in str(hs.simulate(plan, hs.data.load(draw_sites()), folder=tmp_path, progress=False).error)
+    assert "min_rows" in str(try_simulate(plan, hs.data.load(draw_sites()), folder=tmp_path, progress=False).error)
 
     html = render_report(saved_run.read_run(tmp_path))
     assert compile_settings().findall(OpenPage(html).text) == []

@@ -18,6 +18,7 @@ import hansa as hs
 from hansa.errors import ConfigError
 from hansa.monitoring.run_folder import RunFolder
 from hansa.simulation import Device, Devices, FaultPlan
+from hansa.simulation.simulate import try_simulate
 from tests.search.plans import PLAN_TEXT
 
 LEARNER = hs.learners.Softmax(optimizer=hs.SGD(0.1))
@@ -154,7 +155,7 @@ def test_interrupted_grid_says_so_and_resumes_within_its_run(tmp_path, monkeypat
     resumed = hs.grid(PLAN, data=split_iris, folder=tmp_path)
     assert written[7:] == [2, 3, 0, 1, 2, 3]
 
-    runs = [hs.simulate(PLAN, split_iris(seed), seed=seed) for seed in range(3)]
+    runs = [try_simulate(PLAN, split_iris(seed), seed=seed) for seed in range(3)]
     losses = [run.metrics["test_loss"] for run in runs]
     assert (partial.status, list_losses(partial)) == ("interrupted", [losses[:1]])
     assert f"{losses[0]:.4f} (1 of 3)" in partial.to_latex("test_loss")

@@ -10,6 +10,7 @@ import pytest
 import hansa as hs
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.simulation import FaultPlan
+from hansa.simulation.simulate import try_simulate
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -49,7 +50,7 @@ def test_cause_includes_matching_hint(case: str) -> None:
     x = np.random.default_rng(0).normal(size=(4 * 33, 4))
     data = hs.data.arrays(x, (x[:, 0] > 0).astype(int)).partition(hs.data.IID(), parties=4, test=0.0)
     learner = hs.learners.Torch(**{"model": make_mlp, "engine": "sequential", **settings})
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=4), learner), data, **changes)
+    run = try_simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=4), learner), data, **changes)
     assert run.status == "failed"
     with pytest.raises(QuorumNotReached, match=message):
         run.raise_if_failed()
@@ -67,8 +68,8 @@ def test_regression_rejects_label_encoded_targets(protocol: Any) -> None:
     table = hs.data.arrays(x, ids % 3, ids=ids, classes=("5", "7", "9"))
     if isinstance(protocol, hs.FedAvg):
         with pytest.raises(ConfigError, match=r"read as the classes 5, 7, 9, .* add task=regression"):
-            hs.simulate(hs.Plan(protocol, hs.learners.Linear()), table.partition(hs.data.IID(), parties=2))
+            try_simulate(hs.Plan(protocol, hs.learners.Linear()), table.partition(hs.data.IID(), parties=2))
         return
     named = hs.data.arrays(x, ids % 3, ids=ids, classes=("low", "medium", "high"))  # integers are decoded
-    run = hs.simulate(hs.Plan(protocol), {"guest": named, "host": hs.data.arrays(x, None, ids=ids)})
+    run = try_simulate(hs.Plan(protocol), {"guest": named, "host": hs.data.arrays(x, None, ids=ids)})
     assert "read as the classes low, medium, high" in str(run.error)

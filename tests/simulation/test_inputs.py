@@ -17,6 +17,7 @@ from hansa.horizontal.engine.client import PartyState
 from hansa.horizontal.engine.evaluation import Evaluation
 from hansa.horizontal.engine.round import RoundState
 from hansa.learners import MLP, SGD, Softmax
+from hansa.simulation.simulate import try_simulate
 from tests.deployment.federation import iris
 
 NO_PARTY_EVALUATION = Evaluation(parties=0)
@@ -71,13 +72,13 @@ def test_input_name_resolves_to_newest_run_folder(tmp_path: Path) -> None:
 def test_failed_run_is_not_used_as_input(tmp_path: Path) -> None:
     completed = train(tmp_path / "first-1")
     broken = Plan(FedAvg(rounds=2, cohort=4), Softmax(batch_size=8, optimizer=SGD(1e300)), name="first")
-    assert hansa.simulate(broken, iris(), folder=tmp_path / "first-2").status == "failed"
+    assert try_simulate(broken, iris(), folder=tmp_path / "first-2").status == "failed"
     plan = Plan(FedAvg(rounds=1, cohort=4, evaluation=NO_PARTY_EVALUATION), LEARNER, inputs={"model": "run:first"})
     second = hansa.simulate(plan, iris(), folder=tmp_path / "second").raise_if_failed()
     assert second.history[0].metrics["test_loss"] == completed.history[-1].metrics["test_loss"]
     pinned = Plan(FedAvg(rounds=1, cohort=4), LEARNER, inputs={"model": "run:first-2"})
     with pytest.raises(ConfigError, match=r"no run called 'first-2' in .* is complete"):
-        hansa.simulate(pinned, iris(), folder=tmp_path / "third")
+        try_simulate(pinned, iris(), folder=tmp_path / "third")
 
 
 def test_invalid_inputs_are_rejected(tmp_path: Path) -> None:

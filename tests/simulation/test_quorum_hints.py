@@ -5,6 +5,7 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, Quantiles
 from hansa.simulation.engine.party import SimulatedParty
+from hansa.simulation.simulate import try_simulate
 
 TREES = hs.learners.BoostedTrees(max_depth=2)
 PLANS = {
@@ -32,8 +33,8 @@ def test_lower_quorum_is_suggested_only_if_it_helps(name, n_lost, monkeypatch):
             await send(party, to, message)
 
     monkeypatch.setattr(SimulatedParty, "send", fall_silent)
-    run = hs.simulate(PLANS[name](1.0), data)
-    with_lower_quorum = hs.simulate(PLANS[name](0.1), data)
+    run = try_simulate(PLANS[name](1.0), data)
+    with_lower_quorum = try_simulate(PLANS[name](0.1), data)
 
     assert run.error.round == run.history[-1].round + 1
     assert ("lower the quorum" in run.cause) == (with_lower_quorum.status == "completed")

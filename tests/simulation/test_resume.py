@@ -18,11 +18,12 @@ from hansa.artifacts.records import RoundRecord
 from hansa.errors import ConfigError, ResumeError
 from hansa.privacy import PrivacyBudget
 from hansa.simulation import FaultPlan
+from hansa.simulation.simulate import try_simulate
 from tests.simulation.cases import CASES, CallbackTracker, Case, every_case, federation, get_history, get_model_bytes
 
 
 def run(case: Case, folder: Path | None, resume: bool = False, **changes: Any) -> hs.Run:
-    return hs.simulate(case.plan(), federation(), seed=3, folder=folder, resume=resume, **{**case.changes, **changes})
+    return try_simulate(case.plan(), federation(), seed=3, folder=folder, resume=resume, **{**case.changes, **changes})
 
 
 def run_until_interrupted(case: Case, folder: Path, after: int, **changes: Any) -> hs.Run:

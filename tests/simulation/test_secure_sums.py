@@ -27,6 +27,7 @@ from hansa.errors import ConfigError, ResumeError
 from hansa.reporting.compare import compare as compare_folders
 from hansa.simulation import Crash, Device, Devices, FaultPlan, secure_sums
 from hansa.simulation.engine import scheduler
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, laws, regression
 from tests.horizontal.engine.extra_tensors import Summaries
 
@@ -95,8 +96,8 @@ def describe(run):
 
 def compare(plan, data=DATA, emulation="direct", **settings):
     """Return the real run, after checking that the emulated one equals it."""
-    real = hs.simulate(plan, data, **settings)
-    emulated = hs.simulate(plan, data, emulate_secure_sums=True, **settings)
+    real = try_simulate(plan, data, **settings)
+    emulated = try_simulate(plan, data, emulate_secure_sums=True, **settings)
 
     assert (real.secure_sum_emulation, emulated.secure_sum_emulation) == (None, emulation)
     assert describe(emulated) == describe(real)

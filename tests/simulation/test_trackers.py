@@ -9,6 +9,7 @@ import pytest
 
 import hansa as hs
 from hansa.monitoring import RoundRecord, RunEnd, RunInfo
+from hansa.simulation.simulate import try_simulate
 
 
 class FullDisk:
@@ -34,16 +35,16 @@ def test_failing_tracker_is_named_and_receives_run_end(folder: bool, tmp_path: P
     data = hs.data.arrays(x, (x[:, 0] > 0).astype(np.int64)).partition(hs.data.IID(), parties=4, seed=0)
     plan = hs.Plan(protocol=hs.FedAvg(rounds=4, cohort=2), learner=hs.learners.Softmax())
     run_folder = tmp_path / "run" if folder else None
-    uninterrupted = hs.simulate(plan, data, seed=1)
+    uninterrupted = try_simulate(plan, data, seed=1)
     tracker = FullDisk()
-    run = hs.simulate(plan, data, seed=1, trackers=[tracker], folder=run_folder)
+    run = try_simulate(plan, data, seed=1, trackers=[tracker], folder=run_folder)
     assert run.status == "failed"
     assert run.cause.startswith("round 2: the tracker FullDisk raised OSError: [Errno 28] No space left on device")
     assert not run.failures
     assert tracker.ended is not None
     assert tracker.ended.status == "failed"
     if run_folder is not None:
-        resumed = hs.simulate(plan, data, seed=1, folder=run_folder, resume=True)
+        resumed = try_simulate(plan, data, seed=1, folder=run_folder, resume=True)
         assert resumed.params is not None
         assert uninterrupted.params is not None
         assert np.array_equal(resumed.params.flat, uninterrupted.params.flat)

@@ -21,6 +21,7 @@ from hansa.core.tensor import Array
 from hansa.errors import WorkerLost
 from hansa.learners import Softmax
 from hansa.simulation.engine.batching import Batching
+from hansa.simulation.simulate import try_simulate
 from hansa.simulation.workers.backend import MODEL_SLOTS, Answer, Form, Workers, decode_answer
 from hansa.simulation.workers.pool import WorkerPool
 from hansa.simulation.workers.worker import REQUESTS, Worker
@@ -120,5 +121,5 @@ def test_pool_failure_is_not_blamed_on_a_party(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(
         "hansa.simulation.workers.startup._start_workers", lambda *_: FlakyWorkers(lambda request: False)
     )
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=5, cohort=6), LEARNER), DATA, workers=2)
+    run = try_simulate(hs.Plan(hs.FedAvg(rounds=5, cohort=6), LEARNER), DATA, workers=2)
     assert (run.status, run.cause, run.failures) == ("failed", "the object store is full", [])

@@ -11,6 +11,7 @@ from hansa.crypto.he.additive import OUT_OF_RANGE
 from hansa.crypto.he.modular_arithmetic import to_bytes
 from hansa.crypto.he.schemes import public_key
 from hansa.errors import ConfigError
+from hansa.simulation.simulate import try_simulate
 from hansa.testing.interception import tampered
 from hansa.vertical.linear.he_gradients import EncryptedGLM
 
@@ -76,7 +77,7 @@ class MockHost:
 )
 def test_key_holder_stops_at_an_overflow(protocol, kind, field):
     host = MockHost(kind, field)
-    run = hs.simulate(hs.Plan(tampered(protocol, host)), make_data())
+    run = try_simulate(hs.Plan(tampered(protocol, host)), make_data())
 
     errors = {failure.party: str(failure.error) for failure in run.failures}
     assert run.error is not None

@@ -5,6 +5,7 @@ import pytest
 from sklearn import metrics
 
 import hansa as hs
+from hansa.simulation.simulate import try_simulate
 from hansa.vertical import JointCorrelation, JointPrediction, MPCRegression, SplitLearning
 from hansa.vertical.engine.metrics import compute_metrics
 from tests.vertical.linear.default_fits import predict, split, train
@@ -92,7 +93,7 @@ def test_correlations_equal_the_pooled_ones(guest, hosts, weights):
 
 def test_split_learning_rejects_unweighted_metrics():
     protocol = SplitLearning(top=hs.learners.MLP(metrics=("roc_auc",)))
-    assert "sample weights" in str(hs.simulate(hs.Plan(protocol), split(X, (Y > 1) * 1, weights=COUNTS)).error)
+    assert "sample weights" in str(try_simulate(hs.Plan(protocol), split(X, (Y > 1) * 1, weights=COUNTS)).error)
 
 
 @pytest.mark.slow
@@ -102,5 +103,5 @@ def test_feature_selection_accepts_a_guest_without_features():
 
 
 def test_correlation_shares_weights_only_on_request():
-    run = hs.simulate(hs.Plan(JointCorrelation(security_level="toy")), split(X, Y, weights=COUNTS))
+    run = try_simulate(hs.Plan(JointCorrelation(security_level="toy")), split(X, Y, weights=COUNTS))
     assert "set share_weights = true" in str(run.error)

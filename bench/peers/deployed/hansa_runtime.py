@@ -34,6 +34,7 @@ protocols = ["fedavg"]
 learners = ["script"]
 allowed_models = ["sha256:*"]
 min_parties = {sites}
+allow_open_sums = true
 approval = "automatic"
 
 [bundles]

@@ -210,6 +210,9 @@ class Analysis(Protocol):
         # A query reads whole tables, and declares in Query.supports_weights whether it uses sample weights.
         return Requirements(data_options=("weight", "missing", "event", "split_by", "test"))
 
+    def can_sum_securely(self, learner: Learner) -> bool:
+        return True
+
     def terms(self) -> Terms:
         # Doubled, because a dropout restarts the query.
         return Terms(rounds=2 * self._rounds, timeout=self.deadline, cohort=None, quorum=self.quorum)

@@ -200,7 +200,7 @@ def audit_leak(
     >>> from hansa.attacks import invert_first_layer
     >>> images = np.random.default_rng(0).uniform(size=(3, 1, 64))
     >>> few = hs.data.from_parties({f"clinic-{i}": (x, [i]) for i, x in enumerate(images)}, test=0.0)
-    >>> plan = hs.Plan(hs.FedSGD(rounds=1, cohort=3), hs.learners.Softmax(classes=3))
+    >>> plan = hs.Plan(hs.FedSGD(rounds=1, cohort=3), hs.learners.Softmax(classes=3), hs.mean())
     >>> fast = {"first dense layer": invert_first_layer}
     >>> audit_leak(plan, few, updates=1, inversions=fast).recovered
     1

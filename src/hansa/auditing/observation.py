@@ -21,7 +21,7 @@ from hansa.data import FederatedData
 from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 from hansa.plan import Plan
 from hansa.privacy.claims import has_central_noise
-from hansa.simulation.simulate import simulate
+from hansa.simulation.simulate import try_simulate
 
 Observation = dict[str, npt.NDArray[np.float32]]
 """One run's outputs by name, each flattened. A string is part of the name, with the value 1."""
@@ -41,7 +41,7 @@ def observe_run(plan: Plan, data: FederatedData, claim: DPClaim) -> Observation:
     plan = plan.for_parties(len(data))
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     servers = [name for name, role in roles.items() if not role.multi_party]
-    run = simulate(plan, data, record=(*servers, *data.names), progress=False)
+    run = try_simulate(plan, data, record=(*servers, *data.names), progress=False)
 
     outputs: dict[str, Any] = {"status": run.status, "cause": run.cause, "model": run.params}
     outputs |= {f"result of {name}": run.results.get(name) for name in servers}

@@ -36,7 +36,7 @@ from hansa.simulation.adversaries.effect import measure_backdoor, remove_defence
 from hansa.simulation.adversaries.injection import InjectedAttacks
 from hansa.simulation.plan_data import split_for_audit
 from hansa.simulation.run import Run
-from hansa.simulation.simulate import simulate
+from hansa.simulation.simulate import simulate, try_simulate
 
 Defences = Mapping[str, Aggregation[Any, Any]]
 
@@ -139,7 +139,9 @@ def _find_obstacle(name: str, plan: Plan, data: FederatedData) -> str:
 
 
 def select_defences(plan: Plan) -> Defences:
-    """Return the plain mean and the plan's aggregation, or :data:`DEFAULT_DEFENCES` if that is itself the mean."""
+    """Return the plain mean and the plan's aggregation, or :data:`DEFAULT_DEFENCES` if it names no other."""
+    if plan.has_default_aggregation and plan.privacy is None:
+        return {"mean": mean(), **DEFAULT_DEFENCES}
     if isinstance(plan.aggregation, WeightedMean):
         return {"mean": plan.aggregation, **DEFAULT_DEFENCES}
     return {"mean": mean(), "the plan's": plan.aggregation}
@@ -289,7 +291,7 @@ def _select_metric(clean: Run) -> str:
 
 def _run_attack(plan: Plan, data: FederatedData, attack: Attack) -> Run:
     """Train a plan under an attack. The audit has the runs with the plain mean already, so none needs its own controls."""
-    return simulate(plan, data, attacks=(attack,), attack_controls=False, progress=False)
+    return try_simulate(plan, data, attacks=(attack,), attack_controls=False, progress=False)
 
 
 def _get_score(run: Run, metric: str) -> float:

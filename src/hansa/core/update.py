@@ -9,12 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 import msgspec
 import numpy as np
 
 from hansa.core.tensor import Array, Tensor, is_half
+
+UNREACHED_CLIP_NORM: Final = 1e12
+"""The clip norm of the default secure sum. The sum rejects an update long before that, so none is ever scaled down."""
 
 
 class Update(msgspec.Struct, frozen=True, gc=False):
@@ -50,10 +53,13 @@ class Bounded(msgspec.Struct, frozen=True, gc=False):
 
     Running statistics are the elements after :attr:`hansa.core.params.Layout.trained`. A stage that needs every element
     bounded, such as a DP mechanism, checks the layout of the round's ``params`` and needs them constant or local.
+
+    A secure sum sets ``rounding_seed`` if it does not round the update with the party's secret seed.
     """
 
     update: Update
     bound: float
+    rounding_seed: bytes = b""
 
 
 def reclip_half(value: Bounded, statistics: int) -> Bounded:

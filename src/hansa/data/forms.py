@@ -111,7 +111,9 @@ def check_options(plan: Plan, options: Collection[str] = ()) -> list[str]:
     warnings = check_components(plan.protocol, plan.learner, stages=stages(plan.aggregation), data=data)
     for stage in stages(plan.aggregation):
         facts = get_stage_facts(stage)
-        if facts.allows_two_parties:  # the user may not have written this setting
+
+        # A user who names a secure sum may expect more of it than a sum of two can give.
+        if facts.allows_two_parties and not plan.has_default_aggregation:
             query_warnings += facts.privacy_warnings
     return [*warnings, *dict.fromkeys(query_warnings), *_describe_unknown_inputs(plan)]
 

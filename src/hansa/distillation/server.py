@@ -159,6 +159,9 @@ class Distilling(Protocol):
     def agrees_on_scaling(self) -> bool:
         return all(implements(learner, SupportsScaling) for learner in self.method.learners.values())
 
+    def can_sum_securely(self, learner: Learner) -> bool:
+        return True
+
     def terms(self) -> Terms:
         return Terms(self.method.rounds, self.deadline, cohort=None, quorum=self.quorum)
 

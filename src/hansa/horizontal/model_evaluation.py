@@ -252,6 +252,9 @@ class ModelEvaluation(Protocol):
             trains_once=True,
         )
 
+    def can_sum_securely(self, learner: Learner) -> bool:
+        return not self.site
+
     def terms(self) -> Terms:
         return Terms(1, self.deadline, quorum=self.quorum, named=(self.site,) if self.site else None)
 

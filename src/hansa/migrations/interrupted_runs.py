@@ -1,6 +1,6 @@
-"""What becomes of a simulation that a release before 0.8.0 began.
+"""What becomes of a simulation that an earlier release began.
 
-Resuming replays each party's journal, which only the code that wrote it can do. Such a run therefore does not resume. It keeps
+Resuming replays each party's journal, which only the code that wrote it can do. A run from before 0.8.0 therefore does not resume. It keeps
 its records, and its last model starts a new run. The same holds for a training of 0.8.0 whose plan had no edition.
 """
 
@@ -8,19 +8,24 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from hansa._installation import join_command
 from hansa.artifacts import model_file
 from hansa.artifacts.run_files import read_json_object
 from hansa.artifacts.saved_run import read_tail
 from hansa.artifacts.unfinished_model import UnfinishedModel
+from hansa.config.stated import is_stated
+from hansa.config.toml import tables_of
 from hansa.core.learner import TreeLearner
 from hansa.errors import ConfigError, ResumeError
 from hansa.migrations import checkpoint
 from hansa.migrations.manifest import FIRST_FORMAT
 from hansa.migrations.stored_plan import trains_unprepared
 from hansa.plan import Plan
+from hansa.plan.defaults.implied_parts import make_plain_mean
 
 
 def can_resume(folder: Path) -> bool:
@@ -43,6 +48,29 @@ def _has_current_manifest(folder: Path) -> bool:
 
     # In the first format, 0.8.0 marked the runs that it had begun itself.
     return manifest.get("format") != FIRST_FORMAT or manifest.get("predates_0_8") is False
+
+
+def restore_defaults(plan: Plan, stored_text: str) -> Plan:
+    """Return a plan with the aggregation and the quorums with which its run began, where it leaves them open.
+
+    Up to 0.8.0 the default aggregation was the plain mean, and no default quorum asked for every site.
+    """
+    stored = tables_of(stored_text)
+    changes: dict[str, Any] = {}
+    if plan.has_default_aggregation and [stage.get("name") for stage in stored.get("aggregation", ())] == ["mean"]:
+        changes["aggregation"] = make_plain_mean()
+
+    written = plan.written_parts.get("protocol")
+    stored_protocol = stored.get("protocol", {})
+    quorums = {
+        name: stored_protocol[name]
+        for name in ("quorum", "edge_quorum")
+        if name in stored_protocol and hasattr(written, name) and not is_stated(written, name)
+    }
+    if quorums:
+        changes["protocol"] = replace(plan.get_original("protocol"), **quorums)
+
+    return replace(plan, **changes) if changes else plan
 
 
 def refuse(folder: Path, plan: Plan, command: Sequence[str]) -> ResumeError:

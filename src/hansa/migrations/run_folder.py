@@ -55,7 +55,9 @@ def read_statement(run: Run) -> Statement | None:
     statement = statements.read_statement(run.status)
     if statement is None:
         return None
-    if run.virtual:  # up to 0.6.0, a simulation did not record that its noise is public
+
+    # Up to 0.6.0, a simulation did not record that its noise is public.
+    if run.virtual and not run.table("settings").get("has_secret_noise"):
         statement = statement.as_rehearsal()
 
     inputs = select_data_inputs(run.table("inputs"))

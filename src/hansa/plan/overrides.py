@@ -20,8 +20,10 @@ from hansa.config.toml import put, split_index, to_toml
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.pipeline import stages
 from hansa.errors import ConfigError
+from hansa.plan.defaults.aggregation import choose_default_aggregation
 from hansa.plan.defaults.draft import PlanDraft
 from hansa.plan.defaults.filling import fill_defaults
+from hansa.plan.defaults.implied_parts import make_plain_mean
 from hansa.plan.defaults.table import PARTS
 from hansa.plan.parsing import ATTACK, parse_file
 from hansa.plan.pretrained import expand_pretrained
@@ -194,7 +196,9 @@ def _read_draft(tables: Mapping[str, Any], folder: Path | None) -> PlanDraft | N
         with warnings.catch_warnings(action="ignore"):
             fields = parse_file(to_toml(plan_tables), {}, "plan", folder).fields
             expanded = expand_pretrained(fields)
-            draft = PlanDraft.from_fields(fields | expanded)
+            draft = PlanDraft.from_fields({"aggregation": make_plain_mean(), **fields, **expanded})
+            if "aggregation" not in fields:
+                draft = replace(draft, aggregation=choose_default_aggregation(draft))
             if not fields.get("is_resolved"):
                 draft = fill_defaults(draft, fields)
     except ConfigError:

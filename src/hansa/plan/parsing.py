@@ -31,7 +31,7 @@ from hansa.config.plan_files import open_modules, replace_files_by_digest
 from hansa.config.toml import PLAN_FORMAT, Lines, tables_of
 from hansa.core.learner import Learner
 from hansa.core.pipeline_typing import compose
-from hansa.core.protocol import Protocol, get_protocol_facts
+from hansa.core.protocol import Protocol
 from hansa.core.stated_settings import set_stated_names
 from hansa.core.study import STUDY_KEYS, parse_study
 from hansa.core.study.labels import separate_labels
@@ -166,7 +166,8 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
         values["require_same_classes"] = schema.read(bool, deployment["require_same_classes"], place, note)
 
     values |= _parse_study_fields(document, note)
-    values["aggregation"] = _parse_aggregation(document, protocol, note)
+    if "aggregation" in document:
+        values["aggregation"] = _parse_aggregation(document["aggregation"], protocol, note)
     if "data" in document:
         values["data"] = _parse_data_spec(document["data"], folder, note)
     return values
@@ -255,15 +256,8 @@ def _parse_inputs(table: Any, folder: Path | None, note: schema.Note) -> dict[st
     return {"inputs": inputs, "files": files}
 
 
-def _parse_aggregation(document: Mapping[str, Any], protocol: object, note: schema.Note) -> Any:
+def _parse_aggregation(tables: object, protocol: object, note: schema.Note) -> Any:
     """Return the pipeline of the ``[[aggregation]]`` tables, after checking the order of its stages."""
-    has_budget = "privacy" in document  # a budget chooses stages of its own
-    needs_secure_sum = (
-        not has_budget and isinstance(protocol, Protocol) and get_protocol_facts(protocol).needs_secure_sum
-    )
-    default_stage = "secure_sum" if needs_secure_sum else "mean"
-
-    tables = document.get("aggregation", [{"name": default_stage}])
     if not isinstance(tables, list) or not tables:
         note("aggregation", "expected a list of stages: [[aggregation]] tables with a name each")
         return schema.MISSING

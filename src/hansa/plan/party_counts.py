@@ -1,4 +1,4 @@
-"""Find and resolve the settings of a protocol that are a :class:`~hansa.core.terms.PartyShare`.
+"""The settings that depend on the number of parties, above all those that are a :class:`~hansa.core.terms.PartyShare`.
 
 Noise, thresholds and policies all depend on the cohort's size. The shares are therefore replaced by numbers once, when
 the run's parties are known, and the parties agree on the resulting plan. No program ever sees a share.
@@ -12,9 +12,10 @@ from operator import or_
 from typing import Any
 
 from hansa.config.schema import list_setting_fields
+from hansa.config.stated import is_stated
 from hansa.core.capabilities import get_stage_facts
 from hansa.core.pipeline import stages
-from hansa.core.protocol import Aggregation, Protocol
+from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
 from hansa.core.terms import PartyShare
 from hansa.errors import ConfigError
 
@@ -62,6 +63,34 @@ def _resolve_quorum(share: PartyShare, protocol: Protocol) -> float:
             f"the quorum needs at least {share.at_least} sites, but a round has {cohort}; add sites, or raise protocol.cohort"
         )
     return max(share.fraction, share.at_least / cohort)
+
+
+def needs_full_quorum(protocol: Protocol, parties: int | None = None) -> bool:
+    """Return whether a protocol leaves its quorum open, and invites every party to each round.
+
+    A smaller quorum would then let the run complete although some site has never trained.
+
+    Args:
+        protocol: the protocol as its user wrote it.
+        parties: the number of the run's parties; None if it is not known yet.
+    """
+    if "quorum" not in _read_settings(protocol) or is_stated(protocol, "quorum"):
+        return False
+
+    terms = protocol.terms()
+    facts = get_protocol_facts(protocol)
+    expects_dropouts = terms.skips or terms.has_devices or facts.over_selection > 1
+    if expects_dropouts or protocol.driver:
+        return False
+    if terms.sampling == "all":
+        return True
+    if terms.sampling in ("poisson", "any"):  # these cohorts have no fixed size
+        return False
+
+    if isinstance(facts.cohort, PartyShare):
+        return facts.cohort.fraction == 1
+    held_out = facts.evaluation.n_held_out if facts.evaluation else 0
+    return parties is not None and facts.cohort == parties - held_out
 
 
 def _read_settings(component: object) -> dict[str, Any]:

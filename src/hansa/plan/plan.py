@@ -43,13 +43,14 @@ from hansa.plan import checks
 from hansa.plan.bundled_code import bind_learner, get_written_learner, names_user_code, resolve_code
 from hansa.plan.checkpoints import bind_digests, check_checkpoints
 from hansa.plan.data_spec import DataSpec
+from hansa.plan.defaults.aggregation import choose_default_aggregation
 from hansa.plan.defaults.draft import PlanDraft
 from hansa.plan.defaults.filling import fill_defaults, fill_parts, is_new_part
 from hansa.plan.defaults.implied_parts import NoLearner, add_implied_clip, make_plain_mean
 from hansa.plan.defaults.table import PARTS
 from hansa.plan.embeddings import adapt_data_to_embeddings, attach_checkpoints, check_embeddings
 from hansa.plan.parsing import parse_file
-from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
+from hansa.plan.party_counts import allow_two_parties, list_shares, needs_full_quorum, resolve_shares
 from hansa.plan.preparation import adapt_to_outcome, check_preparation, is_vertical
 from hansa.plan.pretrained import expand_pretrained
 from hansa.plan.private_setup import respell_entries
@@ -97,12 +98,13 @@ class Plan(RecordsSettings):
     Args:
         protocol: the federated protocol.
         learner: the learner that trains at each party; omit it if the protocol uses none.
-        aggregation: the pipeline that combines the updates; by default the plain mean.
+        aggregation: the pipeline that combines the updates. By default it is a secure sum that gives the result of ``mean()``.
+            A protocol that needs single updates, such as FedBuff, gets ``mean()`` itself, and so does a run of one party.
         inputs: earlier runs whose final states the parties start from, such as ``{"model": "run:first"}``, or the
             digest of a model file, ``"sha256:..."``. A local TOML plan may write the latter as ``"file:PATH"``.
         codebook: the agreed categories, fill values and scales of the parties' table columns; see
             :class:`hansa.data.CodebookEntry`.
-        seed: the seed of all public randomness.
+        seed: the seed of all public randomness. If it is stated, a simulation also derives its DP noise from it.
         name: a human-readable name.
         purpose: why the run is wanted, in at most 500 characters. Each owner reads it, and each node's audit log keeps it.
         data: the dataset for a simulation, if the plan specifies one.
@@ -135,6 +137,8 @@ class Plan(RecordsSettings):
         require_same_classes: whether sites that seem to code the outcome differently stop the run, or only cause a warning.
             It is true by default in a horizontal training. No node acts on it, so the digest omits it, and a file has it in its ``[deployment]`` table.
         is_resolved: whether the plan has got the defaults that depend on its parts, and so gets no others. The plan sets this.
+        has_default_aggregation: whether the plan names no aggregation, so that a variant of it gets its own. The plan sets this.
+        noise_key: the secret from which one simulated run derives its noise; empty to use ``seed``. The simulator sets it.
         written_parts: the protocol, learner, aggregation and budget before they got those defaults. The plan sets this,
             unless it was read from a resolved text.
         adapted_parts: each part that a plan may adapt, such as an aggregation that gains noise, as it was passed
@@ -178,6 +182,8 @@ class Plan(RecordsSettings):
     purpose: str = field(default="", kw_only=True)
     require_same_classes: bool = field(default=False, kw_only=True, compare=False, repr=False)
     is_resolved: bool = field(default=False, kw_only=True, compare=False, repr=False)
+    has_default_aggregation: bool | None = field(default=None, kw_only=True, compare=False, repr=False)
+    noise_key: bytes = field(default=b"", kw_only=True, compare=False, repr=False)
     written_parts: Mapping[str, Any] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
     adapted_parts: Mapping[str, tuple[Any, Any]] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
     learned_codebook: Mapping[str, Any] | None = field(default=None, kw_only=True, compare=False, repr=False)
@@ -229,6 +235,8 @@ class Plan(RecordsSettings):
         In a resolved plan, the parts that ``dataclasses.replace`` has put in get theirs if one of them is new. The other
         parts stay as they are, since the caller has not asked to change them.
         """
+        self._choose_aggregation()
+
         originals = {name: self.get_original(name) for name in PARTS}
         draft = PlanDraft.from_fields(vars(self) | originals)
         if not self.is_resolved:
@@ -246,6 +254,27 @@ class Plan(RecordsSettings):
         if any(is_new_part(originals[name], former_parts[name]) for name in replaced):
             filled = fill_parts(draft, replaced)
             self._set(**{name: getattr(filled, name) for name in replaced})
+
+    def _choose_aggregation(self) -> None:
+        """Give the plan the default aggregation for its other parts, unless it names one."""
+        given = self.get_original("aggregation")
+        if self.has_default_aggregation is None:
+            is_default = "aggregation" not in (get_stated_names(self) or ())
+        else:
+            # `dataclasses.replace` passes on one of the former plan's own aggregations, unless its caller has named another.
+            former, _adapted = self.adapted_parts.get("aggregation", (None, None))
+            is_former = given is former or given is self.written_parts.get("aggregation")
+            is_default = self.has_default_aggregation and is_former
+
+        self._set(has_default_aggregation=is_default)
+        if not is_default:
+            return
+
+        originals = {name: self.get_original(name) for name in PARTS}
+        draft = PlanDraft.from_fields(vars(self) | originals)
+        chosen = choose_default_aggregation(draft)
+        if given not in (chosen, allow_two_parties(chosen)):
+            self._set(aggregation=chosen)
 
     def get_original(self, part: str) -> Any:
         """Return a part, such as ``"aggregation"``, as it was passed to the plan.
@@ -556,7 +585,8 @@ class Plan(RecordsSettings):
     def for_parties(self, parties: int | None = None) -> Plan:
         """Return the plan of a run with this many parties, in which each share is a number. Its parties agree on that plan.
 
-        If only two of them contribute, its secure sum has ``two_parties``. A budget with ``population="all"`` counts them.
+        If only two of them contribute, its secure sum has ``two_parties``. If its cohort is all of them, its default quorum is 1.
+        A budget with ``population="all"`` counts them.
 
         Args:
             parties: the number of parties; None for the number that the plan's ``data`` states.
@@ -565,10 +595,7 @@ class Plan(RecordsSettings):
             ConfigError: the plan has shares, and that number is unknown or makes it invalid.
         """
         if not self.shares:
-            is_pair = parties is not None and parties - (self.protocol.terms().held_out or 0) == 2
-            aggregation = allow_two_parties(self.aggregation) if is_pair else self.aggregation
-            plan = self if aggregation is self.aggregation else replace(self, aggregation=aggregation)
-            return plan if parties is None else count_population(plan, parties)
+            return self if parties is None else count_population(self._fit_to_contributors(parties), parties)
 
         if parties is None and self.data is not None:
             parties = self.data.population
@@ -578,6 +605,28 @@ class Plan(RecordsSettings):
                 ' source = "site:" with parties = 10, or call plan.for_parties(10)'
             )
         return count_population(replace(self, protocol=resolve_shares(self.protocol, parties)), parties)
+
+    def _fit_to_contributors(self, parties: int) -> Plan:
+        """Return the plan whose aggregation and default quorum suit this many parties."""
+        terms = self.protocol.terms()
+        contributors = parties - (terms.held_out or 0)
+
+        # A plan that was read from a resolved text has no written parts, and keeps its quorum.
+        plan = self
+        protocol: Any = self.get_original("protocol")
+        if self.written_parts and needs_full_quorum(protocol, parties):
+            plan = replace(self, protocol=replace(protocol, quorum=1.0))
+
+        original = plan.get_original("aggregation")
+        has_default_secure_sum = plan.has_default_aggregation and original.is_secure
+        if contributors == 1 and has_default_secure_sum:
+            return replace(plan, aggregation=make_plain_mean())
+        if contributors != 2 or allow_two_parties(plan.aggregation) is plan.aggregation:
+            return plan
+
+        pair = replace(plan, aggregation=allow_two_parties(original if has_default_secure_sum else plan.aggregation))
+        pair._set(has_default_aggregation=has_default_secure_sum)
+        return pair
 
     def with_seed(self, seed: int) -> Plan:
         """Return the same plan with another seed."""

@@ -104,7 +104,8 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
 
     >>> from hansa import FedAvg
     >>> from hansa.learners import Softmax
-    >>> first = statement(Plan(FedAvg(rounds=5, cohort=10), Softmax())).disclosures[0]
+    >>> from hansa.aggregation import mean
+    >>> first = statement(Plan(FedAvg(rounds=5, cohort=10), Softmax(), mean())).disclosures[0]
     >>> first.receiver, first.discloses
     ('server', "one party's model update, its number of examples and its training metrics")
     """

@@ -202,13 +202,13 @@ class Statement(StatementFields, frozen=True):
         return ""
 
     def as_rehearsal(self) -> Statement:
-        """Return the statement of a simulation, whose noise follows from its seed and so is no secret."""
+        """Return the statement of a simulation with a stated seed, whose noise follows from it and so is no secret."""
         claims = tuple(replace(claim, has_public_noise=True) for claim in self.dp)
         return replace(self, dp=claims)
 
     @property
     def caveat(self) -> str:
-        """The sentence that must precede the guarantee of a simulation with DP; empty for any other run."""
+        """The sentence that must precede the guarantee of a simulation with seeded noise; empty for any other run."""
         if not any(claim.has_public_noise for claim in self.dp):
             return ""
         return f"{PUBLIC_NOISE.capitalize()}. The guarantee below is the one that the plan has on nodes, whose noise is secret."

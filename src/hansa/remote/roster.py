@@ -20,14 +20,14 @@ from hansa import plan as plans
 from hansa.config import schema
 from hansa.config.toml import put
 from hansa.core.plurals import format_count
-from hansa.core.protocol import Protocol
+from hansa.core.protocol import Protocol, get_protocol_facts
 from hansa.core.terms import PartyShare
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.placement import Deployment
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import ConfigError, NotAuthorized, join_names
-from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
+from hansa.plan.party_counts import allow_two_parties, list_shares, needs_full_quorum, resolve_shares
 from hansa.plan.plan import count_population
 from hansa.remote.plan_source import Notify, PlanSource
 
@@ -45,7 +45,31 @@ def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> 
 
     if list_shares(_read_protocol(source)) or list_shares(source.deployment):
         source = resolve_for_nodes(source, client.list_nodes(credentials), notify)
+    source = _fit_quorum(credentials, source)
     return replace(_fit_stages(credentials, source), is_fitted=True)
+
+
+def _fit_quorum(credentials: Credentials, source: PlanSource) -> PlanSource:
+    """Require every site, if the plan states no quorum and its cohort is the number of clients that the run invites."""
+    protocol = _read_protocol(source) if source.plan is None else source.plan.get_original("protocol")
+    if not isinstance(protocol, Protocol) or get_protocol_facts(protocol).cohort is None:
+        return source
+    if "quorum" in source.table["protocol"]:
+        return source
+
+    try:
+        clients = list_clients(source.deployment, client.list_nodes(credentials))
+    except ConfigError, NotAuthorized:  # the hub will say if these prevent the run
+        return source
+    if not needs_full_quorum(protocol, len(clients)):
+        return source
+
+    table = deepcopy(dict(source.table))
+    put(table, "protocol.quorum", 1.0)
+    plan = source.plan
+    if plan is not None:
+        plan = replace(plan, protocol=replace(plan.get_original("protocol"), quorum=1.0))
+    return replace(source, table=table, text=plans.to_toml(table), plan=plan)
 
 
 def _fit_stages(credentials: Credentials, source: PlanSource) -> PlanSource:
@@ -110,6 +134,8 @@ def resolve_for_nodes(source: PlanSource, nodes: Sequence[NodeEntry], notify: No
         table["protocol"] = {"name": table["protocol"]}
     for name in list_shares(protocol):
         put(table, f"protocol.{name}", attrgetter(name)(resolved))
+    if plan is not None and plan.has_default_aggregation and len(clients) == 1:  # it gets no secure sum
+        table["aggregation"] = plans.plain(plan)["aggregation"]
 
     source = replace(source, table=table, text=plans.to_toml(table), plan=plan)
     if _CLIENT_ROLE in source.deployment.roles:

@@ -19,7 +19,7 @@ from hansa.simulation.parallel_runs import run_in_processes
 from hansa.simulation.plan_data import load_role_data
 from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation
-from hansa.simulation.simulate import simulate
+from hansa.simulation.simulate import try_simulate
 
 RaisedWarning: TypeAlias = tuple[str, type[Warning]]
 """A warning's message and category."""
@@ -111,7 +111,7 @@ def run_job(job: Job) -> Outcome:
 
 def _simulate(job: Job, plan: Plan, settings: Simulation) -> Run:
     run = partial(
-        simulate, plan, job.data, settings=settings, folder=job.folder, runs_folder=job.runs_folder, progress=False
+        try_simulate, plan, job.data, settings=settings, folder=job.folder, runs_folder=job.runs_folder, progress=False
     )
     if job.resume and (job.folder / checkpoint_file.FILE).is_file():
         with suppress(ResumeError):  # A run whose checkpoint is unusable starts over, with the same result.

@@ -29,7 +29,7 @@ from hansa.search.trial import Trial
 from hansa.simulation.plan_data import resolve_for_own_data
 from hansa.simulation.run import Run
 from hansa.simulation.settings import TABLES, build_settings
-from hansa.simulation.simulate import simulate
+from hansa.simulation.simulate import try_simulate
 
 INTERRUPTED_NOTE = "interrupted before it finished"
 """The note of a trial that started but did not finish."""
@@ -109,7 +109,7 @@ class TrialRunner:
         pruner = MedianPruner(search, curves)
         try:
             with hide_shown_warnings(plan, is_first_trial=provisional.number == 1):
-                run = simulate(
+                run = try_simulate(
                     plan,
                     settings=build_settings(tables),
                     folder=folder,

@@ -10,6 +10,7 @@ import re
 import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from hashlib import sha256
 
 from hansa.core.rng import Key
 from hansa.core.table.column_survey import to_codebook
@@ -31,7 +32,7 @@ def read_after_setup(
     """Learn the plan's codebook, and return the data in that encoding.
 
     Args:
-        plan: a plan with a private setup, whose seed decides the noise.
+        plan: a plan with a private setup, whose noise key or else its seed decides the noise.
         parties: yields each party's name, the data that was read for its survey, and its index in that data.
         read: reads all parties' data for the plan with its learned codebook.
         min_rows: the sites' setting of that name.
@@ -41,7 +42,9 @@ def read_after_setup(
     """
     setup = plan.private_setup
     assert setup is not None
-    root = Key.root(plan.seed).child("private setup").digest
+    root = (
+        subkey(plan.noise_key, "private setup") if plan.noise_key else Key.root(plan.seed).child("private setup").digest
+    )
 
     surveys = {}
     with warnings.catch_warnings(action="ignore"):  # the second reading issues them again
@@ -73,4 +76,7 @@ def adopt_codebook(plan: Plan, data: FederatedData) -> Plan:
 def _list_terms(plan: Plan) -> object:
     """Return what a learned codebook depends on. Data that is loaded once serves every seed, as its split does."""
     request = DataRequest.of(plan)
-    return plan.private_setup, plan.stated_codebook, request.study, request.handles_gaps
+
+    # A run with secret noise must not adopt a codebook whose noise is public, or is known to another run's folder.
+    key_digest = sha256(plan.noise_key).digest()
+    return plan.private_setup, plan.stated_codebook, request.study, request.handles_gaps, key_digest

@@ -35,6 +35,7 @@ class Provenance:
         began: the run's start in Unix time.
         emulates_secure_sums: whether the run omitted the cryptography of its secure sums.
         pools_test_rows: whether the central test set is known to be only the parties' held-out rows together.
+        has_secret_noise: whether the run's noise came from the operating system, and not from its seed.
     """
 
     ancestors: tuple[Ancestor, ...] = ()
@@ -44,12 +45,15 @@ class Provenance:
     began: float = 0.0
     emulates_secure_sums: bool = False
     pools_test_rows: bool = False
+    has_secret_noise: bool = False
 
     def build_statement(self, plan: Plan) -> Statement:
         """Return the run's privacy statement, with its lineage."""
-        result = (
-            statement(plan, self.population, self.sizes).as_rehearsal().with_lineage(self.ancestors, self.fingerprints)
-        )
+        result = statement(plan, self.population, self.sizes)
+        if not self.has_secret_noise:
+            result = result.as_rehearsal()
+        result = result.with_lineage(self.ancestors, self.fingerprints)
+
         if self.emulates_secure_sums:
             from hansa.artifacts import emulation_labels  # only a run needs it, and hansa explain should start quickly
 

@@ -1,4 +1,4 @@
-"""The choice of how a simulation with ``emulate_secure_sums`` computes its secure sums.
+"""The choice of whether and how a simulation emulates its secure sums.
 
 Both emulations give the real protocol's integer sums, and hence its models:
 
@@ -39,7 +39,7 @@ def choose_emulation(plan: Plan, settings: Simulation) -> SecureSumEmulation | N
     Raises:
         ConfigError: an emulation would falsify a result of this run.
     """
-    if not settings.emulate_secure_sums:
+    if not (settings.emulate_secure_sums or emulates_by_default(plan, settings)):
         return None
 
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
@@ -69,6 +69,12 @@ def choose_emulation(plan: Plan, settings: Simulation) -> SecureSumEmulation | N
             " result then depends on every message of the protocol; remove emulate_secure_sums, or use secure_sum"
         )
     return "phases"
+
+
+def emulates_by_default(plan: Plan, settings: Simulation) -> bool:
+    """Return whether a run emulates unasked. A plan that names its secure sum may be meant to try it, and gets the real one."""
+    has_default_secure_sum = bool(plan.has_default_aggregation) and plan.get_original("aggregation").is_secure
+    return has_default_secure_sum and settings.emulate_secure_sums is None and not settings.record
 
 
 def suggest_emulation(plan: Plan, parties: int) -> str:

@@ -88,6 +88,7 @@ from hansa.simulation.engine.network import Devices, FaultPlan, Network
 from hansa.simulation.engine.placement import Placement
 from hansa.simulation.engine.scheduler import Failure, Scheduler
 from hansa.simulation.model_files import add_assessments, defer_signature, write_models
+from hansa.simulation.noise_key import store_noise_key
 from hansa.simulation.parties import Earlier, build_federation
 from hansa.simulation.plan_data import select_query_data
 from hansa.simulation.private_advice import list_private_advice
@@ -163,6 +164,12 @@ class Session:
 
     def __post_init__(self) -> None:
         self.started = perf_counter()
+
+        # The run's plan may be simulated again, and must then get other noise.
+        self.noise_key = self.plan.noise_key
+        if self.noise_key:
+            self.plan = replaced(self.plan, noise_key=b"")
+
         self.log = MessageLog(self.settings.record, digest=self.settings.digest)
         self.is_sampling_secret = _is_sampling_secret(self.plan, len(self.data))
         if self.folder is not None:
@@ -361,6 +368,7 @@ class Session:
             record=settings.record,
             load_train=parties.list_train,
             output_checker=parties.checker,
+            noise_key=self.noise_key,
             secure_sum_emulation=self.secure_sum_emulation,
         )
 
@@ -401,6 +409,7 @@ class Session:
             began=time(),
             emulates_secure_sums=self.secure_sum_emulation is not None,
             pools_test_rows=pools_test_rows(self.data),
+            has_secret_noise=bool(self.noise_key),
         )
 
         input_files = files_of(self.plan.inputs)
@@ -433,6 +442,7 @@ class Session:
         if self.folder is not None:
             assert isinstance(self.manifest, Manifest)
             self.folder.write_manifest(self.manifest)
+            store_noise_key(self.folder.path, self.noise_key)
             self.folder.write_features(self.data)
             self.folder.annotate(serialize_declarations(own_metrics(self.plan.learner)))
             self.folder.annotate({"plan_data": False} if self.ignores_plan_data else {})
@@ -445,6 +455,8 @@ class Session:
         }
         if self.settings.attacks:
             settings["attacks"] = write(self.settings.attacks)
+        if self.noise_key:
+            settings["has_secret_noise"] = True
         if self.secure_sum_emulation is not None:
             settings["secure_sum_emulation"] = self.secure_sum_emulation
         return settings
@@ -537,6 +549,7 @@ class Session:
             recorded=self.manifest,
             rehearsed=rehearsal.conclude(),
             checker=self.determinants.checker,
+            noise_key=self.noise_key if self.settings.record else b"",
             secure_sum_emulation=self.secure_sum_emulation,
         )
         if self.attacks is not None:
@@ -621,6 +634,8 @@ class Session:
     def _write_results(self, folder: RunFolder, run: Run) -> None:
         """Write the run's models, and the parties' final states and results."""
         write_models(folder, run, self.data)
+        if run.status == "completed":
+            store_noise_key(folder.path, b"")
         if run.attack_effect is not None:
             folder.annotate({"attack_effect": asdict(run.attack_effect)})
 

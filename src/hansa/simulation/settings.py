@@ -57,7 +57,8 @@ class Simulation:
         emulate_secure_sums: compute the integer sums of secure aggregation without its cryptography. Models are
             bit-identical to those of the real protocol, but the run's messages protect nothing, so ``record`` is rejected.
             With faults, devices, over-selection, several aggregators or a driver, only ``secure_sum`` and
-            ``secure_groups`` can be emulated. Privacy audits, fleets and vertical protocols ignore the setting.
+            ``secure_groups`` can be emulated. Privacy audits, fleets and vertical protocols ignore the setting. By default,
+            only the secure sum of a plan that names no aggregation is emulated, unless the run has ``record``.
         node: a ``node.toml`` whose policy and disclosure rules every party follows, relative to the plan's folder. Without
             one, a plan on sites' tables follows those of a new node.
     """
@@ -81,7 +82,7 @@ class Simulation:
     baseline_parties: int = field(default=0, kw_only=True)
     attack_controls: bool = field(default=True, kw_only=True)
     resume_despite: tuple[Literal["code", "data"], ...] = field(default=(), kw_only=True)
-    emulate_secure_sums: bool = field(default=False, kw_only=True)
+    emulate_secure_sums: bool | None = field(default=None, kw_only=True)
     node: str = field(default="", kw_only=True)
 
     def __post_init__(self) -> None:

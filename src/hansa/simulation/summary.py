@@ -155,7 +155,7 @@ def list_results(run: FinishedRun, *, is_brief: bool) -> list[str]:
     claims = list_claims(run.plan, run.provenance.population, run.provenance.sizes)
     return [
         *([f"cause: {run.cause}"] if run.cause else []),
-        *([f"not private: {PUBLIC_NOISE}"] if claims else []),
+        *([f"not private: {PUBLIC_NOISE}"] if claims and not run.provenance.has_secret_noise else []),
         *_summarize_quality(run),
         *([] if run.privacy_cost is None else run.privacy_cost.describe()),
         *_summarize_gains(run, is_brief),
@@ -388,7 +388,8 @@ def _summarize_caveats(run: FinishedRun, is_brief: bool) -> list[str]:
         facts = get_stage_facts(stage)
         largest = max(run.provenance.sizes or (), default=None)
         caps_nobody = largest is not None and facts.max_weight is not None and largest <= facts.max_weight
-        is_omitted = is_brief and (facts.follows_algorithm or caps_nobody)  # it then weights as mean() does
+        weights_as_mean = facts.follows_algorithm or caps_nobody
+        is_omitted = weights_as_mean and (is_brief or run.plan.has_default_aggregation)
         if facts.weighting and _averages_updates(run.plan) and not is_omitted:
             lines.append(f"weights: {facts.weighting}")
 

@@ -73,13 +73,16 @@ if TYPE_CHECKING:
 _METHOD: Final = """\
 [protocol]
 name = "boosting"         # for a linear model or an MLP: "fedavg"
-
+{histograms}
 [learner]
 name = "boosted_trees"    # with "fedavg": "{linear}" or "mlp"
 
 [[aggregation]]
 name = "secure_sum"       # hides each site's part of a sum, but not the total
 """
+_EXACT_HISTOGRAMS: Final = (
+    "propose_trees = false     # survival times need exact histograms, which each node's owner must admit\n"
+)
 _PRIVATE_METHOD: Final = """\
 [protocol]
 name = "fedavg"           # for boosted trees: hansa init --model trees
@@ -226,7 +229,8 @@ class Draft:
         task = self.preparation["task"]
         linear = "linear" if task == "regression" or self.findings else "softmax"
         if not self.is_linear:
-            return _METHOD.format(linear=linear)
+            needs_histograms = "event" in self.preparation and not self.private
+            return _METHOD.format(linear=linear, histograms=_EXACT_HISTOGRAMS if needs_histograms else "")
         if self.private and not self.inputs.embeddings:
             return _PRIVATE_METHOD.format(linear=linear, padding=" " * (17 - len(linear)))
 

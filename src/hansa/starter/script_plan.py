@@ -24,8 +24,7 @@ _PLAN: Final = """\
 # Try this plan on your machine: hansa simulate {plan_name}
 name = "{name}"
 purpose = {purpose}
-seed = 7
-{code:<33} # the Python files in this folder are sent with the plan, for each owner to approve
+{seed}{code:<33} # the Python files in this folder are sent with the plan, for each owner to approve
 
 [protocol]
 name = "fedavg"                   # hansa list protocols
@@ -35,12 +34,7 @@ name = "fedavg"                   # hansa list protocols
 name = "script"
 {learner}
 
-[[aggregation]]
-name = "clip"                     # the secure sum needs a bound, and the run says if an update exceeds it
-clip_norm = 1000.0
-
-[[aggregation]]
-name = "secure_sum"               # hides each site's update, but not their mean, which is weighted by examples
+# By default a secure sum hides each site's update, but not their mean, which is weighted by examples.
 {privacy}{checkpoints}
 [data]                            # the sites of a simulation; on a node, the owner binds the data
 source = "site:"
@@ -146,6 +140,7 @@ def draft_for_files(
         plan_name=plan.name,
         name=name,
         purpose=inline(f"Train the model of {script.name} at several sites."),
+        seed="" if private else "seed = 7\n",  # a stated seed would make the noise of a simulation public
         code=f"code = {inline(code_folder)}",
         rounds=f"rounds = {epoch_count or _DEFAULT_ROUNDS}",
         evaluation=_EVALUATION if evaluates and not private else "",

@@ -35,7 +35,7 @@ from hansa.horizontal import FedAvg
 from hansa.learners import MLP, SGD
 from hansa.plan import Plan
 from hansa.simulation.run import Run
-from hansa.simulation.simulate import simulate
+from hansa.simulation.simulate import try_simulate
 from hansa.testing.contents import arrays
 from hansa.testing.learner_variants import Variant, list_variants, replace_setting
 
@@ -230,7 +230,7 @@ class _AlgorithmTrial:
     def _simulate(self, protocol: Protocol, learner: Learner) -> Run:
         with warnings.catch_warnings(action="ignore"):  # the checks read the conflicts behind them
             settings: dict[str, Any] = self.settings | {"workers": 1, "progress": False}
-            return simulate(Plan(protocol, learner), self.data, **settings)
+            return try_simulate(Plan(protocol, learner), self.data, **settings)
 
     def _train(self, learner: Learner) -> Array:
         run = self._simulate(self.protocol, learner)

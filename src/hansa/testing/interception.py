@@ -36,7 +36,7 @@ class Intercepted(Protocol):
     >>> from hansa.testing import LeastSquares, regression
     >>> async def client_1_never_answers(me: Party, original: Program) -> object:
     ...     return await (me.recv(TrainTask, within=None) if me.name == "client-1" else original(me))
-    >>> protocol = Intercepted(hs.FedAvg(rounds=1, cohort=3), client_1_never_answers)
+    >>> protocol = Intercepted(hs.FedAvg(rounds=1, cohort=3, quorum=0.5), client_1_never_answers)
     >>> run = hs.simulate(hs.Plan(protocol, LeastSquares()), regression((6, 8, 9)))
     >>> run.metrics["contributors"], run.history[-1].note
     (2, 'client-1: no answer in time')
@@ -100,6 +100,10 @@ class Intercepted(Protocol):
     def allowance(self) -> Allowance | None:
         """The privacy budget that the programs enforce."""
         return self.protocol.allowance
+
+    def can_sum_securely(self, learner: Learner) -> bool:
+        # An interceptor of a training expects single updates, unless its plan names a secure sum.
+        return self.protocol.sums and self.protocol.can_sum_securely(learner)
 
     def fill_defaults(self, aggregation: Aggregation[Any, Any], privacy: Any) -> Mapping[str, Any]:
         defaults = dict(self.protocol.fill_defaults(aggregation, privacy))

@@ -23,13 +23,13 @@ import shutil
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final, TypeAlias, final
 
 import numpy as np
 
+from hansa.aggregation import mean
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
 from hansa.artifacts.round_timing import RoundTiming
 from hansa.core.message import Message
@@ -44,7 +44,7 @@ from hansa.plan import Plan
 from hansa.privacy.extra_tensors import find_payload
 from hansa.simulation.engine.network import Device, Devices, FaultPlan, NetworkPartition
 from hansa.simulation.run import Run
-from hansa.simulation.simulate import simulate
+from hansa.simulation.simulate import try_simulate
 from hansa.testing.contents import arrays, numbers, results
 from hansa.testing.interception import Effect, Timeline, attempted_anew
 from hansa.testing.journal_replay import with_replay_checks
@@ -69,7 +69,6 @@ Data: TypeAlias = FederatedData | Mapping[str, FederatedData]
 """The dataset of the only data-owning role, or one dataset per such role, keyed by role name."""
 Errors: TypeAlias = tuple[type[HansaError], ...]
 
-_simulate = partial(simulate, progress=False)
 TOLERANCE: Final = 1e-9
 """Absolute tolerance for float64 rounding differences caused by summation order, over a few hundred steps."""
 MISSED: Final[Errors] = (QuorumNotReached, DeadlineExpired)
@@ -397,6 +396,19 @@ def resumes_identically(plan: Plan, data: Data, **settings: Any) -> Run:
     return baseline
 
 
+def _simulate(plan: Plan, data: Data, **settings: Any) -> Run:
+    """Return the run, even if it has failed. The laws compare runs, so its noise must follow from a seed."""
+    return try_simulate(_with_plain_default(plan), data, **{"seed": plan.seed, "progress": False, **settings})
+
+
+def _with_plain_default(plan: Plan) -> Plan:
+    """Return a plan that names no aggregation with the plain mean, so that a secure sum cannot blur its protocol's faults."""
+    averages_updates = "learner" in plan.protocol.uses and not plan.protocol.sums
+    if not (plan.has_default_aggregation and averages_updates):
+        return plan
+    return replace(plan, aggregation=mean())
+
+
 def _strip_wall_clock(record: RoundRecord) -> RoundRecord:
     """Strip the wall-clock timings from a record, keeping the virtual ones."""
     return replace(record, seconds=0.0, pace=RoundTiming(answers=record.pace.answers))
@@ -557,7 +569,9 @@ def runs_over_a_network(
     exchanges = {party: (requests[party], type(response)) for party, response in responses.items()}
     reports: list[Progress] = []
     with _temporary_folder() as folder:
-        deployed = loopback.run(plan, data, folder, server, earlier, exchanges, reports=reports, checker=run.checker)
+        deployed = loopback.run(
+            _with_plain_default(plan), data, folder, server, earlier, exchanges, reports=reports, checker=run.checker
+        )
 
     expected = {name: result for name, result in run.results.items() if result is not None} | responses
     _require(

@@ -14,6 +14,7 @@ from hansa.algorithms import Algorithm, Extra, Synchronous, fedavg_step
 from hansa.attacks import invert_first_layer
 from hansa.auditing import audit_leak
 from hansa.errors import ConfigError
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, regression
 
 LEARNER = hs.learners.MLP(hidden=(6,), classes=3)
@@ -64,7 +65,7 @@ def test_invalid_settings_are_rejected() -> None:
 
 def test_unknown_layer_is_named() -> None:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), LeastSquares(), hs.soteria(layer="head.weight") | hs.mean())
-    assert "soteria: the model has no layer 'head.weight'" in hs.simulate(plan, regression((6,))).cause
+    assert "soteria: the model has no layer 'head.weight'" in try_simulate(plan, regression((6,))).cause
 
 
 @pytest.mark.parametrize("name", ["Scaffold", "MimeLite", "IFCA"])

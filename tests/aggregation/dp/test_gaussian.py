@@ -25,6 +25,7 @@ from hansa.horizontal import Fixed, RoundRobin
 from hansa.privacy import Banded, Tree
 from hansa.privacy.pipeline_harness import run_pipeline
 from hansa.simulation.engine.network import FaultPlan, NetworkPartition
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import FakeParty, LeastSquares, laws, regression
 from hansa.testing.interception import tampered
 
@@ -111,7 +112,7 @@ def test_clients_do_not_unmask_undernoised_sum() -> None:
 
     noised = plan(hs.clip(BOUND) | hs.skellam(1.0) | hs.secure_sum(), deadline=5.0)
     malicious = hs.Plan(tampered(noised.protocol, drop_survivor), LeastSquares(), noised.aggregation)
-    run = hs.simulate(malicious, regression((8, 9, 7, 10, 6), features=5), record=("server",))
+    run = try_simulate(malicious, regression((8, 9, 7, 10, 6), features=5), record=("server",))
     assert run.error is not None and not [m for _, m in run.view("server").messages if isinstance(m, Opened)]
     assert "split among 5 clients, but only 4 are in the sum" in str(run.failures[0].error)
 
@@ -124,7 +125,7 @@ def test_clients_do_not_unmask_undernoised_sum() -> None:
     ],
 )
 def test_noise_shares_out_of_range_are_rejected(stage: Any, error_text: str) -> None:
-    run = hs.simulate(plan(hs.clip(BOUND) | stage | hs.secure_sum()), regression((8, 9, 7, 10, 6), features=5))
+    run = try_simulate(plan(hs.clip(BOUND) | stage | hs.secure_sum()), regression((8, 9, 7, 10, 6), features=5))
     assert error_text in str(run.failures[0].error)
 
 

@@ -13,6 +13,7 @@ from hansa.aggregation.robust import Combined, Rule, Tolerant, Vectors
 from hansa.core.pipeline_typing import compose
 from hansa.core.update import Update
 from hansa.errors import ConfigError
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, regression
 
 DATA = regression((8, 9, 7, 10, 6, 8, 9, 7, 10, 6), features=5)
@@ -20,7 +21,7 @@ PROTOCOL = hs.FedAvg(rounds=2, cohort=10, quorum=1.0)
 
 
 def simulate(aggregation):
-    return hs.simulate(hs.Plan(PROTOCOL, LeastSquares(), aggregation), DATA)
+    return try_simulate(hs.Plan(PROTOCOL, LeastSquares(), aggregation), DATA)
 
 
 def train(aggregation):

@@ -11,6 +11,7 @@ from hansa.aggregation.secure.messages import Masked
 from hansa.crypto.secagg import key_committee, pairwise_masks, thresholds
 from hansa.errors import QuorumNotReached, SealError
 from hansa.horizontal import TrainTask
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import Intercepted, LeastSquares, regression
 
 SUMS = {
@@ -34,7 +35,7 @@ def simulate(pipeline, *, cohort, roster, quorum, server_ignores_cohort=False):
         return await (lax_server if server_ignores_cohort and me.name == "server" else original)(me)
 
     plan = hs.Plan(Intercepted(protocol, program), LeastSquares(), pipeline)
-    return hs.simulate(plan, regression((8,) * cohort), record=("server",))
+    return try_simulate(plan, regression((8,) * cohort), record=("server",))
 
 
 @pytest.mark.parametrize("fraction", [0.1, 0.2, 1 / 3])

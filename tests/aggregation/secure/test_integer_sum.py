@@ -12,6 +12,7 @@ from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.horizontal.gbdt import client, summation
 from hansa.horizontal.gbdt.tasks import make_exact_sum
 from hansa.simulation import FaultPlan
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 
 SECURE = hs.clip(1.0) | hs.secure_sum()
@@ -80,14 +81,14 @@ def test_sums_of_groups_are_added(monkeypatch):
 @pytest.mark.parametrize("value", [2.0**52, -(2.0**52), np.nan])
 def test_value_out_of_range_is_rejected(value, monkeypatch):
     monkeypatch.setattr(client, "count_for_binning", lambda *_: np.array([0.0, value]))
-    run = hs.simulate(make_plan(), make_data())
+    run = try_simulate(make_plan(), make_data())
     assert run.status == "failed" and "DataError" in run.cause
 
 
 def test_client_rejects_quorum_below_the_plan(monkeypatch):
     make_header = summation.Summation.make_task_header
     monkeypatch.setattr(summation.Summation, "make_task_header", lambda *args: make_header(*args)._replace(quorum=3))
-    run = hs.simulate(make_plan(), make_data())
+    run = try_simulate(make_plan(), make_data())
     assert run.status == "failed" and "MessageRefused" in run.cause
 
 

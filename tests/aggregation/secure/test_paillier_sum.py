@@ -27,6 +27,7 @@ from hansa.crypto.he import threshold_paillier
 from hansa.crypto.he.modular_arithmetic import read_integers
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal import Fixed, TrainTask
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, laws, regression
 from hansa.testing.interception import tampered
 from tests.aggregation import secure_sums
@@ -56,7 +57,7 @@ def plan(aggregation=PAILLIER, **settings):
 
 def run_tampered(change, aggregation=PAILLIER, rounds=1):
     protocol = tampered(plan(rounds=rounds).protocol, change)
-    return hs.simulate(hs.Plan(protocol, LeastSquares(), aggregation), DATA, record=EVERYONE)
+    return try_simulate(hs.Plan(protocol, LeastSquares(), aggregation), DATA, record=EVERYONE)
 
 
 def received(run, party, kind):

@@ -22,6 +22,7 @@ from hansa.crypto.he import rlwe
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal import Fixed, TrainTask
 from hansa.simulation import Run
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, SmallData, laws, regression
 from hansa.testing.interception import tampered
 from tests.aggregation import secure_sums
@@ -51,7 +52,7 @@ def assert_correct_sum(run: Run) -> None:
 def run_tampered(change: Callable[..., Message | None], aggregation: Any = THREE_HOLDERS, rounds: int = 1) -> Run:
     """Run a plan whose messages are modified in transit."""
     protocol = tampered(plan(rounds=rounds).protocol, change)
-    return hs.simulate(hs.Plan(protocol, LeastSquares(), aggregation), DATA, record=("server", *DATA.names))
+    return try_simulate(hs.Plan(protocol, LeastSquares(), aggregation), DATA, record=("server", *DATA.names))
 
 
 # ---- Correctness

@@ -30,6 +30,7 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal import Fixed, TrainTask
 from hansa.privacy.statement import statement
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, SmallData, laws, regression
 from hansa.testing.interception import tampered
 from tests.aggregation import secure_sums
@@ -166,7 +167,7 @@ def test_too_few_groups_abort_round() -> None:
     protocol = tampered(
         plan().protocol, lambda by, to, message: None if by in dropouts and type(message) is Keys else message
     )
-    run = hs.simulate(hs.Plan(protocol, LeastSquares(), ROBUST), DATA)
+    run = try_simulate(hs.Plan(protocol, LeastSquares(), ROBUST), DATA)
     assert isinstance(run.error, QuorumNotReached) and "needs 3 groups to tolerate 1 Byzantine" in str(run.error)
 
 
@@ -175,13 +176,13 @@ def test_one_byzantine_client_aborts_round_without_spare_group(groups: int, stat
     rule = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(1), groups=groups, min_group_size=3)
     kind, change = CLIENT_ATTACKS["exceeded the plan's clip norm"]
     protocol = tampered(plan(rule).protocol, tamper(kind, change, sender="client-1"))
-    assert hs.simulate(hs.Plan(protocol, LeastSquares(), rule), DATA).status == status
+    assert try_simulate(hs.Plan(protocol, LeastSquares(), rule), DATA).status == status
 
 
 def test_clients_reject_server_chosen_group(monkeypatch: pytest.MonkeyPatch) -> None:
     others = [frozenset(DATA.names[number::4]) for number in range(4)]
     monkeypatch.setattr("hansa.aggregation.secure.groups.split_role", lambda me, name, groups: others)
-    run = hs.simulate(plan(), DATA, record=("server",))
+    run = try_simulate(plan(), DATA, record=("server",))
     assert not run.view("server").of(Masked) and len(run.failures) >= 12
     assert "belongs to another group" in str(run.failures[0].error)
 
@@ -194,7 +195,7 @@ def test_clients_reject_sum_below_minimum_size() -> None:
         secure_sums.plan(rule, rounds=1, cohort=15).protocol,
         tamper(Survivors, lambda m: map_fields(m, names=lambda x: x[:4])),
     )
-    run = hs.simulate(hs.Plan(protocol, LeastSquares(), rule), data, record=("server",))
+    run = try_simulate(hs.Plan(protocol, LeastSquares(), rule), data, record=("server",))
     assert not run.view("server").of(Opened)
     assert any("a sum of 4 clients is below the plan's minimum of 5" in str(failure.error) for failure in run.failures)
 

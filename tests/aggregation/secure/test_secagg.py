@@ -41,6 +41,7 @@ from hansa.horizontal import Fixed, TrainTask
 from hansa.horizontal.engine.early_stopping import Best
 from hansa.horizontal.engine.round import RoundState, gather
 from hansa.simulation import Run
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, SmallData, laws, regression
 from hansa.testing.interception import Intercepted, Program, tampered
 from tests.aggregation import secure_sums
@@ -159,7 +160,7 @@ def test_server_cannot_lower_minimum_sum_size() -> None:
     def malicious(me: Party, program: Program) -> Coroutine[Any, Any, Any]:
         return server(me) if me.name == "server" else program(me)
 
-    run = hs.simulate(dataclasses.replace(agreed, protocol=Intercepted(agreed.protocol, malicious)), DATA)
+    run = try_simulate(dataclasses.replace(agreed, protocol=Intercepted(agreed.protocol, malicious)), DATA)
     assert isinstance(run.error, QuorumNotReached) and len(run.failures) == 3
     assert all(
         "the server asks for a sum of 3 parties or more, and the plan for 5" in str(failure.error)
@@ -196,7 +197,7 @@ def test_every_dropout_pattern_gives_correct_sum_or_aborts() -> None:
     completed = 0
     for stages in [*combinations_with_replacement(range(6), 5)][::-9]:
         protocol = tampered(plan(rounds=1).protocol, drop_from_stage(stages))
-        run = hs.simulate(hs.Plan(protocol, LeastSquares(), SECURE), DATA, record=tuple(DATA.names))
+        run = try_simulate(hs.Plan(protocol, LeastSquares(), SECURE), DATA, record=tuple(DATA.names))
         summed = sum(stage > 2 for stage in stages)
         if min(summed, sum(stage > 3 for stage in stages), sum(stage > 4 for stage in stages)) >= 4:
             assert_correct_sum(run)
@@ -245,7 +246,7 @@ SERVER_ATTACKS: dict[str, tuple[type[Message], Callable[[Any], Message], str]] =
 def test_client_releases_no_shares_to_malicious_server(attack: str) -> None:
     kind, change, error_text = SERVER_ATTACKS[attack]
     protocol = tampered(plan(rounds=1).protocol, tamper(kind, change, to="client-0"))
-    run = hs.simulate(hs.Plan(protocol, LeastSquares(), SECURE), DATA, record=("server",))
+    run = try_simulate(hs.Plan(protocol, LeastSquares(), SECURE), DATA, record=("server",))
     failure = next(failure for failure in run.failures if failure.party == "client-0")
     assert error_text in str(failure.error)
     assert not [
@@ -331,7 +332,7 @@ def test_client_with_invalid_message_is_identified_and_excluded(attack: str) -> 
     ],
 )
 def test_corrupt_client_aborts_round_with_reason(change: Any, error_text: str) -> None:
-    run = hs.simulate(hs.Plan(tampered(plan(rounds=1).protocol, change), LeastSquares(), SECURE), DATA)
+    run = try_simulate(hs.Plan(tampered(plan(rounds=1).protocol, change), LeastSquares(), SECURE), DATA)
     assert isinstance(run.error, QuorumNotReached) and error_text in str(run.error)
 
 

@@ -18,6 +18,7 @@ from hansa.core.tensor import Tensor
 from hansa.crypto.secagg.thresholds import NO_RENEWAL
 from hansa.simulation import Crash, FaultPlan, replay
 from hansa.simulation.engine.party import SimulatedParty
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, laws, regression
 from tests.aggregation.secure.scripted_parties import MODEL, MaskingParty, is_unmasked
 
@@ -145,7 +146,7 @@ def test_renewal_cannot_replace_the_input_of_a_member(caches, hides_repeat):
 
 
 def simulate(**options):
-    return hs.simulate(PLAN, DATA, progress=False, **options)
+    return try_simulate(PLAN, DATA, progress=False, **options)
 
 
 def test_model_equals_that_of_the_five_phases(monkeypatch):

@@ -29,6 +29,7 @@ from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal import Fixed, TrainTask
 from hansa.privacy.statement import statement
 from hansa.simulation import Run
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, SmallData, laws
 from hansa.testing.interception import tampered
 from tests.aggregation import secure_sums
@@ -56,7 +57,7 @@ def assert_correct_sum(run: Run) -> None:
 def run_tampered(change: Callable[..., Message | None]) -> Run:
     """Run one round whose messages are modified in transit."""
     protocol = tampered(plan(rounds=1).protocol, change)
-    return hs.simulate(hs.Plan(protocol, LeastSquares(), TWO_SERVER), DATA, record=(SECOND, "server", "client-0"))
+    return try_simulate(hs.Plan(protocol, LeastSquares(), TWO_SERVER), DATA, record=(SECOND, "server", "client-0"))
 
 
 # ---- Correctness

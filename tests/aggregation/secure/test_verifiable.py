@@ -38,6 +38,7 @@ from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal import Fixed, TrainTask
 from hansa.learners import BoostedTrees
 from hansa.simulation import Run
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, SmallData, laws, regression
 from hansa.testing.interception import tampered
 from tests.aggregation import secure_sums
@@ -69,7 +70,7 @@ def plan(aggregation: Any = VERIFIABLE, rounds: int = 1) -> hs.Plan:
 
 def run_tampered(change: Callable[..., Message | None], rounds: int = 1) -> Run:
     protocol = tampered(plan(rounds=rounds).protocol, change)
-    return hs.simulate(hs.Plan(protocol, LeastSquares(), VERIFIABLE), DATA, record=("server", *DATA.names))
+    return try_simulate(hs.Plan(protocol, LeastSquares(), VERIFIABLE), DATA, record=("server", *DATA.names))
 
 
 def test_equals_uniform_mean() -> None:
@@ -188,7 +189,7 @@ def test_client_with_invalid_key_is_identified(monkeypatch: pytest.MonkeyPatch) 
     """Otherwise every other client would fail on this key, and the server could not tell who caused it."""
     factory = iter(range(100))
     monkeypatch.setattr(verifiable, "public_key", lambda key: bytes(32) if next(factory) == 2 else public_key(key))
-    run = hs.simulate(plan(), DATA)
+    run = try_simulate(plan(), DATA)
     assert "client-1: invalid X25519 public key" in str(run.error)
 
 

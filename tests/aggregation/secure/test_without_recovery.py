@@ -11,6 +11,7 @@ from hansa.core.tensor import Tensor
 from hansa.core.update import Bounded, Update
 from hansa.crypto.secagg.thresholds import NO_RECOVERY
 from hansa.simulation import Crash, FaultPlan
+from hansa.simulation.simulate import try_simulate
 from tests.aggregation.secure.scripted_parties import MaskingParty, Round, is_unmasked
 
 ROWS = np.column_stack([np.random.default_rng(0).normal(size=(160, 2)), np.arange(160) % 2])
@@ -20,7 +21,7 @@ KEY_COLUMNS = ("masking", "sealing", "signature")
 def simulate(query, quorum=1.0, **options):
     data = hs.data.arrays(ROWS, np.arange(160) % 2, features=["x", "z", "group"]).partition(hs.data.IID(), parties=4)
     plan = hs.Plan(Analysis(query=query, quorum=quorum), aggregation=hs.clip(1.0) | hs.secure_sum())
-    return hs.simulate(plan, data, progress=False, **options)
+    return try_simulate(plan, data, progress=False, **options)
 
 
 class RoundWithoutRecovery(Round):

@@ -28,6 +28,7 @@ from hansa.core.table import StudyOutline
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError, HansaError, MessageRefused, PolicyRefused
 from hansa.simulation import Crash, FaultPlan
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from tests.analytics.compound.cohort import PATIENTS, POLICY, SITES, ask, ask_nodes, load, make_plan
 from tests.analytics.node_settings import PER_SITE_OUTPUT
@@ -200,7 +201,7 @@ def test_a_site_that_is_down_at_the_start_is_left_out_of_every_analysis():
 def test_a_later_dropout_ends_the_run():
     plan = hs.Plan(Analysis(query=Study(ANALYSES), min_rows=1, quorum=0.5, deadline=5.0))
     faults = FaultPlan(crashes=(Crash(SITES[2], at=3.0),), delay=(0.6, 0.6))
-    assert hs.simulate(plan, load(), faults=faults, progress=False).status != "completed"
+    assert try_simulate(plan, load(), faults=faults, progress=False).status != "completed"
 
 
 def make_setup(query):

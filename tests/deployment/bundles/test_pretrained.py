@@ -13,6 +13,7 @@ from hansa.config.sandbox import find_sandbox_problem
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.worker.data.binding import Binding
 from hansa.errors import ProgramFailed
+from hansa.simulation.simulate import try_simulate
 from tests.config.project_files import write
 from tests.deployment.bundles.projects import FEDAVG, finish, review, start, submit
 from tests.deployment.federation import ANYTHING, DATA, drive
@@ -103,7 +104,7 @@ def test_fine_tuning_in_the_sandbox_equals_plain_fedavg(bubblewrap, tmp_path, wa
 
 def test_rehearsal_fails_with_the_line_to_add(bubblewrap, tmp_path):
     with pytest.raises(ProgramFailed, match=LINE):
-        hs.simulate(write_project(tmp_path) / "plan.toml")
+        try_simulate(write_project(tmp_path) / "plan.toml")
 
 
 def test_unconfined_simulation_completes_with_one_warning(tmp_path, warned):

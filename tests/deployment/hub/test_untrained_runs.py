@@ -15,6 +15,7 @@ from hansa.deployment.wire import api
 from hansa.errors import QuorumNotReached
 from hansa.horizontal import Cyclic, Scaffold
 from hansa.simulation import FaultPlan
+from hansa.simulation.simulate import try_simulate
 from tests.deployment.federation import PLAN, drive, federation, iris
 
 
@@ -36,7 +37,7 @@ LOST_UPDATES = FaultPlan(drop=0.999999, only=("Contribution",))
 @pytest.mark.parametrize("name", SKIPPING)
 def test_simulation_without_updates_fails_and_has_no_model(name, tmp_path):
     plan = hs.Plan(SKIPPING[name], hs.learners.Softmax())
-    run = hs.simulate(plan, iris(), faults=LOST_UPDATES, folder=tmp_path / "run")
+    run = try_simulate(plan, iris(), faults=LOST_UPDATES, folder=tmp_path / "run")
 
     assert run.status == "failed" and isinstance(run.error, QuorumNotReached)
     assert "untrained" in run.cause and "0 of" in run.cause and "raise the deadline" in run.cause

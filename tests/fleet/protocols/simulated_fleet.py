@@ -5,6 +5,7 @@ import numpy as np
 import hansa as hs
 from hansa.horizontal import Fleet
 from hansa.learners import SGD, Softmax
+from hansa.simulation.simulate import try_simulate
 
 LEARNER = Softmax(optimizer=SGD(0.5, momentum=0.5), batch_size=4, epochs=2)
 
@@ -25,6 +26,6 @@ def make_fleet(**settings):
 
 
 def simulate(plan, data, **settings):
-    run = hs.simulate(plan, data, **settings)
+    run = try_simulate(plan, data, **settings)
     run.raise_if_failed()
     return run

@@ -14,6 +14,7 @@ from hansa.fleet.protocols import messages
 from hansa.fleet.protocols.settings import FleetTerms
 from hansa.fleet.protocols.sum_check import bound_sum_norm
 from hansa.privacy import BLT, Banded, Tree
+from hansa.simulation.simulate import try_simulate
 from hansa.testing.interception import tampered
 from tests.fleet.protocols.simulated_fleet import LEARNER, make_devices, make_fleet, simulate
 
@@ -42,7 +43,7 @@ def test_a_round_with_a_garbled_report_is_discarded_with_an_alert():
 
 def test_a_run_without_a_usable_sum_fails():
     protocol = tampered(make_fleet(rounds=1, differential_privacy=False, verify_norms=False), swap_bytes({1}))
-    error = hs.simulate(hs.Plan(protocol, LEARNER), make_devices(4, features=50)).error
+    error = try_simulate(hs.Plan(protocol, LEARNER), make_devices(4, features=50)).error
     assert isinstance(error, RunError) and "norm" in str(error)
 
 

@@ -16,6 +16,7 @@ from hansa.learners import SGD, Linear, ServerAdam, ServerSGD
 from hansa.plan import parse
 from hansa.privacy import BLT, PrivacyBudget
 from hansa.privacy.statement import statement
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.testing.interception import attempted_anew, tampered
 from tests.fleet.protocols.simulated_fleet import LEARNER, make_devices, make_fleet, simulate
@@ -122,7 +123,7 @@ def test_a_server_that_adds_noise_signs_no_task_with_a_shorter_rest(monkeypatch)
     monkeypatch.setattr(helper, "Task", shorten_rest)
     aggregation = hs.clip(1.0) | helper_sum(server_noise=True) | hs.gaussian(2.0)
 
-    run = hs.simulate(hs.Plan(make_fleet(min_separation=2), LEARNER, aggregation), make_devices(8))
+    run = try_simulate(hs.Plan(make_fleet(min_separation=2), LEARNER, aggregation), make_devices(8))
 
     assert "privacy terms" in str(run.error)
 
@@ -220,13 +221,13 @@ def test_a_round_below_the_minimum_batch_is_skipped_or_stops_the_run():
     assert skipped.params.equals(first_round.params)
     assert "quorum" in skipped.history[-1].note
 
-    stopped = hs.simulate(hs.Plan(tampered(replace(fleet, missed_quorum="stop"), two_lost), LEARNER), data)
+    stopped = try_simulate(hs.Plan(tampered(replace(fleet, missed_quorum="stop"), two_lost), LEARNER), data)
     assert isinstance(stopped.error, QuorumNotReached)
 
 
 def test_a_run_that_no_round_fills_does_not_complete():
     protocol = tampered(make_fleet(differential_privacy=False), lose_reports({1, 2, 3}, {"phone-0"}))
-    assert isinstance(hs.simulate(hs.Plan(protocol, LEARNER), make_devices(4)).error, QuorumNotReached)
+    assert isinstance(try_simulate(hs.Plan(protocol, LEARNER), make_devices(4)).error, QuorumNotReached)
 
 
 def test_an_undecryptable_report_is_left_out_and_counted():
@@ -254,7 +255,7 @@ def test_a_new_attempt_skips_the_round_that_may_have_been_opened():
     assert "interrupted" in resumed.history[0].note and "contributors" not in resumed.history[0].metrics
 
     without_helper = {party: state for party, state in states.items() if party != "helper"}
-    refused = hs.simulate(hs.Plan(attempted_anew(longer, without_helper), LEARNER), data)
+    refused = try_simulate(hs.Plan(attempted_anew(longer, without_helper), LEARNER), data)
     assert "lost its state" in str(refused.error)
 
 

@@ -16,6 +16,7 @@ import hansa as hs
 from hansa.analytics import Analysis
 from hansa.deployment.guard.policy import Policy, RunRequest, check
 from hansa.errors import HansaError
+from hansa.simulation.simulate import try_simulate
 
 MIN_ROWS = 10
 SITES = ("north", "south", "west")
@@ -109,7 +110,7 @@ def simulate_at_nodes(plan, data, policy=POLICY, **options):
     with mock.patch.object(
         import_module("hansa.simulation.simulate"), "choose_checker", return_value=policy.output_checker
     ):
-        return hs.simulate(plan, data, progress=False, **options)
+        return try_simulate(plan, data, progress=False, **options)
 
 
 def change_rules(policy, **rules):

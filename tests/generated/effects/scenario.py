@@ -15,6 +15,7 @@ from hansa.core.params import Params
 from hansa.core.pipeline_typing import compose
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError, DataError
+from hansa.simulation.simulate import try_simulate
 from hansa.testing.learner_variants import replace_setting
 
 ROUNDING = 1e-5
@@ -73,7 +74,7 @@ class Scenario:
         fixed_digest = mock.patch.object(hs.Plan, "digest", "0" * 64)
         with fixed_digest, warnings.catch_warnings(record=True, action="always") as caught:
             try:
-                run = hs.simulate(self.make_plan(), self.data, progress=False, **self.options)
+                run = try_simulate(self.make_plan(), self.data, progress=False, **self.options)
             except (ConfigError, DataError) as error:
                 return Outcome(rejection=str(error))
 

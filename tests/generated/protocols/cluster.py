@@ -24,7 +24,7 @@ POLICY = {
     "approval": "manual", "min_parties": 1, "min_key_level": "toy", "max_deadline": 3600.0, "allow_evaluation": True,
     # The plans use every construction, and their results must equal those of a simulation.
     "trust_hub": True, "published_constructions_only": False, "check_every_delta": False, "hold_retraining": False,
-    "allow_split_learning": True,
+    "allow_split_learning": True, "allow_exact_histograms": True,
     "disclosure": {
         "min_site_rows": 0, "max_parameters_per_row": 0.0, "max_levels": 0, "max_levels_per_row": 0.0, "check_complements": False,
         "check_dominance": False, "check_training": False, "require_declarations": False,

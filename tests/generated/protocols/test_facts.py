@@ -50,7 +50,7 @@ def test_subclass_inherits_the_protections_and_no_relaxation(name):
     object.__setattr__(subclass, "__class__", type("Subclass", (type(protocol),), {"__module__": __name__}))
     declared, inherited = protocol.facts(), get_protocol_facts(subclass)
 
-    for field in ("lowest_quorum", "cohort", "needs_secure_sum", "key_level", "constructions", "adds_noise"):
+    for field in ("lowest_quorum", "cohort", "key_level", "constructions", "adds_noise"):
         assert getattr(inherited, field) == getattr(declared, field), field
     assert inherited.vertical.uses_labels
     assert inherited.batches is None or inherited.batches.sampling == "epochs"

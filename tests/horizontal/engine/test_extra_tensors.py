@@ -25,6 +25,7 @@ from hansa.core.rng import Key
 from hansa.core.update import Bounded
 from hansa.errors import ConfigError
 from hansa.privacy.statement import statement
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, laws, regression
 from tests.horizontal.engine.extra_tensors import EXTRAS, SIZES, Summaries, make_plan, summarize
 
@@ -181,7 +182,7 @@ def test_secure_sum_rejects_an_extra_beyond_its_clip_norm(monkeypatch: pytest.Mo
     extras = {"count": replace(EXTRAS["count"], clip=1.0)}
     monkeypatch.setattr("hansa.aggregation.extra_tensors.clip_update", Bounded)
     plan = make_plan(hs.clip(1.0) | hs.secure_sum(), extras=extras, compute=lambda *_: {"count": np.array(1.2)})
-    assert "exceeded the clip norm of the extra 'count'" in str(hs.simulate(plan, DATA).error)
+    assert "exceeded the clip norm of the extra 'count'" in str(try_simulate(plan, DATA).error)
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from hansa.errors import ConfigError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, fedavg_step
 from hansa.horizontal.engine.hook_guards import guard_work
 from hansa.horizontal.engine.server import Synchronous
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, regression
 
 LOCAL = ClientRound(1, Params.of({}), {}, {})
@@ -69,6 +70,6 @@ def test_run_fails_instead_of_training_without_the_term():
     protocol = UndeclaredProx(rounds=1, cohort=2)
     hs.simulate(hs.Plan(protocol, LeastSquares()), regression((6, 9))).raise_if_failed()
 
-    run = hs.simulate(hs.Plan(protocol, OnlyEpochs()), regression((6, 9)))
+    run = try_simulate(hs.Plan(protocol, OnlyEpochs()), regression((6, 9)))
     assert run.status == "failed"
     assert "a proximal term" in run.cause

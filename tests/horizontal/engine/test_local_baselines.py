@@ -15,6 +15,7 @@ from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.errors import ConfigError, HansaError
 from hansa.horizontal import PersonalizationBaselines
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import loopback, regression
 from tests.horizontal.engine.baseline_clients import DECAYED_LEARNER, LEARNER, make_client_data
 
@@ -26,7 +27,7 @@ def run(
     comparison: PersonalizationBaselines, protocol: Any = hs.FedAvg, learner: Any = LEARNER, data: Any = DATA
 ) -> Any:
     settings = protocol(rounds=3, cohort=4, evaluation=hs.Evaluation(compare=comparison))
-    return hs.simulate(hs.Plan(settings, learner), data, seed=5)
+    return try_simulate(hs.Plan(settings, learner), data, seed=5)
 
 
 def test_baselines_match_direct_computation() -> None:

@@ -20,6 +20,7 @@ from hansa.plan import parse
 from hansa.privacy import PrivacyBudget
 from hansa.privacy.claims import list_claims
 from hansa.simulation import FaultPlan
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.testing.interception import Timeline, tampered
 from tests.horizontal.engine.shared_noise import (
@@ -47,7 +48,7 @@ def without_noise(monkeypatch):
 
 
 def simulate(plan, data=None, **settings):
-    return hs.simulate(plan, data or make_data(SIZES), progress=False, **settings)
+    return try_simulate(plan, data or make_data(SIZES), progress=False, **settings)
 
 
 def make_linear_module():

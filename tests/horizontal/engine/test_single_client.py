@@ -8,6 +8,7 @@ from torch import nn
 
 import hansa as hs
 from hansa.aggregation import Contribution
+from hansa.simulation.simulate import try_simulate
 from hansa.testing.interception import tampered
 
 ONE, TWO = (hs.data.local({name: {} for name in names}, loader=lambda split: [None]) for names in ("a", "ab"))
@@ -65,5 +66,5 @@ def test_unrequested_model_is_rejected():
         return replace(message, is_model=True) if isinstance(message, Contribution) else message
 
     plan = make_plan(cohort=2)
-    run = hs.simulate(hs.Plan(tampered(plan.protocol, claim_model), plan.learner), TWO)
+    run = try_simulate(hs.Plan(tampered(plan.protocol, claim_model), plan.learner), TWO)
     assert "the server asked for an update" in run.cause

@@ -17,6 +17,7 @@ from hansa.core.rng import Key
 from hansa.errors import ConfigError
 from hansa.export.protection.trigger_set import P_VALUE_THRESHOLD, TriggerSet, unlikely
 from hansa.horizontal import TrainTask
+from hansa.simulation.simulate import try_simulate
 from tests.export.protection.modifications import Tensors, prune, quantize_int8
 
 LEARNER = hs.learners.MLP(hidden=(48,), classes=4, optimizer=hs.SGD(0.5), batch_size=16)
@@ -42,7 +43,7 @@ def questions(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def run(data: Any, kind: Any = hs.FedAvg, server: str = "", **settings: Any) -> hs.Run:
     plan = hs.Plan(kind(rounds=2, cohort=4, **settings), LEARNER)
-    return hs.simulate(plan, data, server=server, record=("client-1",))
+    return try_simulate(plan, data, server=server, record=("client-1",))
 
 
 def is_watermarked(params: Any) -> bool:

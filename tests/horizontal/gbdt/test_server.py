@@ -21,6 +21,7 @@ from hansa.learners import BoostedTrees, GradientBoosting
 from hansa.learners.boosting.encoding import decode_trees as read
 from hansa.privacy.statement import statement
 from hansa.simulation import Crash, FaultPlan, Run
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import FakeParty, laws, regression
 from tests.horizontal.gbdt.tables import QUIET, SECURE, table
 
@@ -46,7 +47,7 @@ def train_gbdt(
         rounds=rounds,
         **{"reveal_histograms": not aggregation.is_secure, "propose_trees": False, "evaluation": QUIET, **settings},
     )
-    return hs.simulate(
+    return try_simulate(
         hs.Plan(protocol, learner or BoostedTrees(colsample_bynode=1.0, **SMALL), aggregation), data, faults=faults
     )
 

@@ -21,6 +21,7 @@ from hansa.horizontal.hierarchical.latency import assign_edges
 from hansa.monitoring.progress import Lines
 from hansa.simulation import Run
 from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, NetworkPartition
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, laws, regression
 from hansa.testing.laws import TOLERANCE
 from hansa.testing.small_data import Vector
@@ -110,7 +111,7 @@ def test_progress_counts_server_rounds_and_accounting_counts_client_rounds() -> 
 @pytest.mark.parametrize(("edge_quorum", "ends"), [(0.5, False), (1.0, True)])
 def test_nested_edge_failure_drops_region_or_misses_quorum(edge_quorum: float, ends: bool) -> None:
     faults = FaultPlan(delay=(0.1, 0.1), crashes=(Crash("west", 0.05),))
-    run = hs.simulate(plan(edges=TREE, edge_quorum=edge_quorum), DATA, faults=faults)
+    run = try_simulate(plan(edges=TREE, edge_quorum=edge_quorum), DATA, faults=faults)
     if ends:
         assert isinstance(run.error, QuorumNotReached)
         assert re.search("south: 1 of 2 invited .* silent: west", str(run.error))
@@ -163,7 +164,7 @@ def test_record_counts_unreachable_clients() -> None:
 
 def test_failed_edge_loses_only_its_region() -> None:
     faults = FaultPlan(delay=(0.1, 0.1), crashes=(Crash("edge-2", 0.05),))
-    run = hs.simulate(plan(edges=3, cohort=2, edge_rounds=2), DATA, faults=faults)
+    run = try_simulate(plan(edges=3, cohort=2, edge_rounds=2), DATA, faults=faults)
     assert run.error is None
     np.testing.assert_allclose(run.results["server"].flat, oracle([[0, 1], [4, 5]], 2), rtol=0, atol=TOLERANCE)
     assert "edge-2: no answer in time" in run.history[1].note
@@ -171,11 +172,11 @@ def test_failed_edge_loses_only_its_region() -> None:
 
 def test_edge_without_quorum_withdraws_instead_of_sending_zero() -> None:
     faults = FaultPlan(partitions=(NetworkPartition(("client-2",), 0.0, 1e9),))
-    run = hs.simulate(plan(edges=3, cohort=2), DATA, faults=faults)
+    run = try_simulate(plan(edges=3, cohort=2), DATA, faults=faults)
     assert run.error is None
     np.testing.assert_allclose(run.results["server"].flat, oracle([[0, 1], [4, 5]], 1), rtol=0, atol=TOLERANCE)
     assert "edge-2: QuorumNotReached" in run.history[1].note
-    strict = hs.simulate(plan(edges=3, cohort=2, edge_quorum=1.0), DATA, faults=faults)
+    strict = try_simulate(plan(edges=3, cohort=2, edge_quorum=1.0), DATA, faults=faults)
     assert isinstance(strict.error, QuorumNotReached)
 
 

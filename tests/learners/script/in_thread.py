@@ -9,6 +9,7 @@ import pytest
 import hansa as hs
 from hansa.client import exchange, session
 from hansa.client.session import Session
+from hansa.simulation.simulate import try_simulate
 
 # The launched program only publishes its exchange folder, and lives as long as the script's thread.
 _STAND_IN = (
@@ -67,7 +68,7 @@ def simulate_script(script, protocol, initial, folder, parties=("a",), inputs=No
             thread.start()
 
         try:
-            run = hs.simulate(plan, data, programs=programs, inputs=inputs or {}, progress=False)
+            run = try_simulate(plan, data, programs=programs, inputs=inputs or {}, progress=False)
         finally:
             is_over.set()
             for thread in threads:

@@ -6,6 +6,7 @@ import numpy as np
 
 import hansa as hs
 from hansa.learners import Script
+from hansa.simulation.simulate import try_simulate
 
 # Site k adds k per epoch and has weight k, so two sites move the model by 5/3 per epoch.
 SCRIPT = """
@@ -61,4 +62,4 @@ def simulate(folder, body="", *, source="", parties=PARTIES, learner=None, proto
         learner or Script(program="p", initial=zeros),
     )
     programs = {"p": {"command": ["python", "train.py", "{target}"], "folder": folder, **program}}
-    return hs.simulate(plan, hs.data.local(parties), programs=programs, folder=folder / "run", inputs=inputs)
+    return try_simulate(plan, hs.data.local(parties), programs=programs, folder=folder / "run", inputs=inputs)

@@ -16,6 +16,7 @@ from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError
 from hansa.learners import OpacusConfig
 from hansa.privacy.claims import list_claims
+from hansa.simulation.simulate import try_simulate
 from tests.learners.script.in_thread import simulate_script
 
 torch = pytest.importorskip("torch")
@@ -272,6 +273,6 @@ def test_node_rejects_a_script_that_ignores_dp_sgd():
     learner = hs.learners.Script(program="p", initial=lambda: {"w": np.zeros(1)}, dp_sgd=NOISY)
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), learner)
 
-    run = hs.simulate(plan, hs.data.local({"a": {}}), programs={"p": [sys.executable, "-c", source]})
+    run = try_simulate(plan, hs.data.local({"a": {}}), programs={"p": [sys.executable, "-c", source]})
     assert run.status == "failed"
     assert "ignored the plan's dp_sgd" in run.summary()

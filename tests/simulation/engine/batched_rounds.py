@@ -14,6 +14,7 @@ from hansa.core.update import Update
 from hansa.simulation import session
 from hansa.simulation.engine import checkpoint, scheduler
 from hansa.simulation.engine.early_training import EarlyTraining
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, regression
 
 DATA = regression(range(4, 16))
@@ -106,7 +107,7 @@ def observe(plan, data, vectorize, has_shortcuts=False, **settings):
             patch.setattr("hansa.horizontal.engine.client._is_plain_round", lambda *_: False)
         patch.setattr(session.Session, "_on_save", on_save)
         patch.setattr(session, "Batching", partial(make_batching, session.Batching, batches))
-        run = hs.simulate(plan, data, **settings)
+        run = try_simulate(plan, data, **settings)
     view = {
         "end": (run.status, run.cause, run.time, run.stale, dict(run.refused), run.traffic),
         "log": (run.log.entries, run.log.digest() if settings.get("digest") else ""),

@@ -11,6 +11,7 @@ from hansa.core.message import Message, decode, encode
 from hansa.core.tensor import Tensor
 from hansa.horizontal.engine.client import TrainTask
 from hansa.simulation.engine.message_log import Entry, MessageLog, Traffic, mermaid, total
+from hansa.simulation.simulate import try_simulate
 from tests.simulation.cases import CASES, PARTIES, federation
 
 PLAN = CASES[0].plan()
@@ -100,7 +101,7 @@ def test_diagram_is_limited_to_first_parties_and_lines() -> None:
 
 
 def test_summary_reports_completion_and_failure() -> None:
-    run = hs.simulate(PLAN, federation(), seed=1)
+    run = try_simulate(PLAN, federation(), seed=1)
     assert "completed after 5 rounds" in run.summary() and "test_accuracy" in run.summary()
     assert [point[0] for point in run.curve("test_accuracy")] == list(range(6))
     with pytest.raises(KeyError, match="test_accuracy"):
@@ -108,7 +109,7 @@ def test_summary_reports_completion_and_failure() -> None:
     diverged = hs.Plan(protocol=hs.FedAvg(rounds=9, cohort=6, server_learning_rate=1e38), learner=hs.learners.Linear())
     rng = np.random.default_rng(0)
     real = hs.data.arrays(rng.normal(size=(60, 2)), rng.normal(size=60)).partition(hs.data.IID(), parties=6)
-    failed = hs.simulate(diverged, real)
+    failed = try_simulate(diverged, real)
     assert failed.status == "failed" and failed.cause and "failed" in failed.summary()
     with pytest.raises(hs.errors.HansaError):
         failed.raise_if_failed()

@@ -26,6 +26,7 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, WorkerLost
 from hansa.learners import Softmax
 from hansa.simulation.engine.batching import Batching, Job
+from hansa.simulation.simulate import try_simulate
 from hansa.simulation.workers.pool import WorkerPool
 from hansa.simulation.workers.processes import Processes
 from tests.simulation.cases import PARTIES, federation
@@ -225,7 +226,7 @@ def test_worker_exception_keeps_traceback_and_spares_other_parties(bench: PoolHa
 @pytest.mark.slow
 def test_worker_exit_fails_run() -> None:
     plan = hs.Plan(protocol=hs.FedAvg(rounds=3, cohort=PARTIES), learner=FaultyLearner("exit"))
-    run = hs.simulate(plan, DATA, workers=2)
+    run = try_simulate(plan, DATA, workers=2)
     assert run.status == "failed" and isinstance(run.error, WorkerLost)
     assert "worker process" in run.cause and "fewer workers" in run.cause
     assert not multiprocessing.active_children()
@@ -242,7 +243,7 @@ def test_worker_killed_between_rounds_fails_run() -> None:
     from tests.simulation.cases import CallbackTracker
 
     plan = hs.Plan(protocol=hs.FedAvg(rounds=3, cohort=PARTIES), learner=FaultyLearner())
-    run = hs.simulate(plan, DATA, workers=2, trackers=[CallbackTracker(kill)])
+    run = try_simulate(plan, DATA, workers=2, trackers=[CallbackTracker(kill)])
     assert run.status == "failed" and isinstance(run.error, WorkerLost)
     assert not multiprocessing.active_children()
 
@@ -257,7 +258,7 @@ def test_party_failure_is_reported_with_any_worker_count(workers: int) -> None:
     assert "PlantedError" in run.failures[0].traceback and "in planted_failure" in run.failures[0].traceback
     assert run.history[1].metrics["contributors"] == PARTIES - 1
     assert run.history[1].note == f"{DATA.names[5]}: PlantedError"
-    stopped = hs.simulate(plan, DATA, workers=workers, on_failure="stop")
+    stopped = try_simulate(plan, DATA, workers=workers, on_failure="stop")
     assert stopped.status == "failed" and "PlantedError: party five" in stopped.cause
     assert DATA.names[5] in stopped.cause
 
@@ -273,14 +274,14 @@ def test_no_process_outlives_run() -> None:
     from tests.simulation.cases import CallbackTracker
 
     plan = hs.Plan(protocol=hs.FedAvg(rounds=2, cohort=4), learner=FaultyLearner())
-    assert hs.simulate(plan, DATA, workers=2).status == "completed"
+    assert try_simulate(plan, DATA, workers=2).status == "completed"
     assert not multiprocessing.active_children()
-    assert hs.simulate(plan, DATA, workers=2, trackers=[CallbackTracker(interrupt)]).status == "interrupted"
+    assert try_simulate(plan, DATA, workers=2, trackers=[CallbackTracker(interrupt)]).status == "interrupted"
     assert not multiprocessing.active_children()
     with pytest.raises(ConfigError):
-        hs.simulate(plan, DATA, workers=2, record=("nobody",))
+        try_simulate(plan, DATA, workers=2, record=("nobody",))
     assert not multiprocessing.active_children()
-    hs.simulate(plan, DATA, workers=2, trackers=[CallbackTracker(fail)])
+    try_simulate(plan, DATA, workers=2, trackers=[CallbackTracker(fail)])
     assert not multiprocessing.active_children()
 
 

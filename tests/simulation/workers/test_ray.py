@@ -13,6 +13,7 @@ import hansa as hs
 from bench.simulation.ray_cluster import start_cluster
 from hansa.errors import ConfigError, MissingExtra, WorkerLost
 from hansa.learners import MLP, Softmax
+from hansa.simulation.simulate import try_simulate
 from tests.simulation.cases import CASES, CallbackTracker, federation, get_model_bytes
 
 ray = pytest.importorskip("ray")
@@ -36,7 +37,7 @@ def test_cluster_is_bit_identical_and_survives_node_loss_but_not_head_loss(
         case = next(case for case in CASES if case.name == name)
         tracker = CallbackTracker(lambda record: at_round_two() if record.round == 2 else None)
         changes = {**case.changes, **settings}
-        return hs.simulate(case.plan(learner), federation(), seed=3, digest=True, trackers=[tracker], **changes)
+        return try_simulate(case.plan(learner), federation(), seed=3, digest=True, trackers=[tracker], **changes)
 
     def not_pickled(self: Softmax, protocol: int) -> None:
         raise TypeError("cannot pickle this learner")

@@ -14,6 +14,7 @@ from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.protocol import Aggregation, Protocol, Role
 from hansa.core.terms import Terms
+from hansa.simulation.simulate import try_simulate
 from hansa.testing.interception import tampered
 from hansa.vertical.engine.masked_scores import GUEST, HOST, HostScores, MaskKey, aggregate_scores, mask_scores
 
@@ -52,7 +53,7 @@ def run_with_shop_key(shops_key: Callable[[Mapping[str, MaskKey]], MaskKey]) -> 
 
     table = hs.data.arrays(np.zeros((2, 1), np.float32), None, ids=("ada", "bob"))
     data = {"guest": hs.data.Columns({"guest": table}), "host": hs.data.Columns(dict.fromkeys(HOSTS, table))}
-    return hs.simulate(hs.Plan(tampered(Scored(), rewrite)), data, record=("guest",))
+    return try_simulate(hs.Plan(tampered(Scored(), rewrite)), data, record=("guest",))
 
 
 def test_invalid_mask_key_names_its_host() -> None:

@@ -8,6 +8,7 @@ import pytest
 
 import hansa as hs
 from hansa.errors import ConfigError
+from hansa.simulation.simulate import try_simulate
 from hansa.vertical import Binning, FeatureSelection, InformationValue
 from tests.vertical.feature_selection.bin_tables import KEYS, select_rows
 
@@ -46,7 +47,7 @@ def load(table=TABLE, host=("ratio", "region", "flag"), **options):
 
 def fit(data, **settings):
     protocol = InformationValue(**{"min_bin_share": 0.05, "woe_encode": True, **KEYS, **settings})
-    return hs.simulate(hs.Plan(protocol), data)
+    return try_simulate(hs.Plan(protocol), data)
 
 
 def check_against_pandas(bins, table=TABLE):

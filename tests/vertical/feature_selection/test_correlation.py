@@ -12,6 +12,7 @@ import hansa as hs
 from hansa.core.message import Message
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.testing.interception import tampered
 from hansa.vertical import Correlations, Inflation, JointCorrelation
@@ -94,7 +95,9 @@ def test_restart_network_and_failure_conformance() -> None:
 def _run_error(x: Array, y: Array) -> str:
     ids = np.arange(len(x))
     return str(
-        hs.simulate(plan(), {"guest": hs.data.arrays(x, None, ids=ids), "host": hs.data.arrays(y, None, ids=ids)}).error
+        try_simulate(
+            plan(), {"guest": hs.data.arrays(x, None, ids=ids), "host": hs.data.arrays(y, None, ids=ids)}
+        ).error
     )
 
 
@@ -110,7 +113,7 @@ def test_invalid_input_is_rejected() -> None:
             return msgspec.structs.replace(message, own=Tensor(np.eye(2)))
         return message
 
-    error = str(hs.simulate(hs.Plan(tampered(plan().protocol, corrupt)), data()).error)
+    error = str(try_simulate(hs.Plan(tampered(plan().protocol, corrupt)), data()).error)
     assert "malformed inner products" in error
 
 
@@ -129,7 +132,7 @@ def test_hosts_count_the_features_of_all_parties(widths) -> None:
     """Every pair of parties has fewer features than rows, but two parties could solve for the third one's."""
     ids, x = np.arange(20), np.random.default_rng(0).normal(size=(20, 20))
     guest, first, second = (hs.data.arrays(part, None, ids=ids) for part in np.split(x, np.cumsum(widths)[:2], axis=1))
-    run = hs.simulate(plan(), {"guest": guest, "host": hs.data.Columns({"a": first, "b": second})}, record=("guest",))
+    run = try_simulate(plan(), {"guest": guest, "host": hs.data.Columns({"a": first, "b": second})}, record=("guest",))
     assert "too few aligned rows" in str(run.error)
     assert not run.view("guest").of(joint_correlation.HostProducts)
 

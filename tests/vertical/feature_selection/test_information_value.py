@@ -13,6 +13,7 @@ from hansa.core.message import Message
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError
 from hansa.learners.boosting.binning import Bins
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.testing.interception import tampered
 from hansa.vertical import InformationValue
@@ -71,7 +72,7 @@ def test_network_and_failure_conformance() -> None:
 
 @pytest.mark.slow
 def test_invalid_input_is_rejected() -> None:
-    assert "needs binary labels" in str(hs.simulate(plan(), data("three classes")).error)
+    assert "needs binary labels" in str(try_simulate(plan(), data("three classes")).error)
     for settings, pattern in (
         ({"bins": 2}, "between 3 and 256"),
         ({"woe_encode": True}, "set min_bin_share"),
@@ -85,7 +86,7 @@ def test_invalid_input_is_rejected() -> None:
             return message
         return msgspec.structs.replace(message, counts=Tensor(message.counts.array[:, :, :-1]))
 
-    assert "malformed label histograms" in str(hs.simulate(hs.Plan(tampered(plan().protocol, corrupt)), data()).error)
+    assert "malformed label histograms" in str(try_simulate(hs.Plan(tampered(plan().protocol, corrupt)), data()).error)
 
 
 def test_single_row_feature_leaks_its_label_unless_bins_are_merged() -> None:

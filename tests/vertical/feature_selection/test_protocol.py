@@ -10,6 +10,7 @@ from hansa.core.message import Message
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.learners.boosting.binning import Bins
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.vertical import (
     PSI,
@@ -74,7 +75,7 @@ def test_training_and_inference_use_the_selected_features() -> None:
     x[::7, 5] = np.nan  # missing values get a weight of evidence too
     selection = hs.simulate(plan(woe_encode=True), data(x)).raise_if_failed()
     config = VerticalRegression(epochs=8, optimizer=hs.SGD(1.0), scheme="okamoto-uchiyama", security_level="toy")
-    model = hs.simulate(hs.Plan(config, inputs={"columns": "run:a"}), data(x), inputs={"columns": selection})
+    model = try_simulate(hs.Plan(config, inputs={"columns": "run:a"}), data(x), inputs={"columns": selection})
     parts = [model.raise_if_failed().results[name] for name in PARTIES]
     assert [part.center.shape[0] for part in parts if isinstance(part, RegressionPart)] == [1, 1, 1]
     assert model.metrics["test_roc_auc"] > 0.9
@@ -83,7 +84,7 @@ def test_training_and_inference_use_the_selected_features() -> None:
     assert isinstance(predictions, Predictions)
     assert ((predictions.values.array > 0.5) == Y[predictions.rows.array]).mean() > 0.85
     twice = hs.Plan(JointPrediction(), inputs={"model": "run:b", "columns": "run:a"})
-    error = hs.simulate(twice, data(x, None), inputs={"model": model, "columns": selection}).error
+    error = try_simulate(twice, data(x, None), inputs={"model": model, "columns": selection}).error
     assert "[inputs] columns is for training only" in str(error)
 
 

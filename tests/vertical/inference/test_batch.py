@@ -13,6 +13,7 @@ import hansa as hs
 from hansa.config import registry
 from hansa.core.message import Message
 from hansa.core.tensor import Array, Tensor
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.testing.interception import tampered
 from hansa.vertical import (
@@ -120,17 +121,17 @@ def test_inconsistent_host_message_fails_run(trained: hs.Run, change: Any, error
     protocol = tampered(
         INFERENCE_PLAN.protocol, lambda sender, to, message: change(message) if sender == "phone" else message
     )
-    run = hs.simulate(hs.Plan(protocol, inputs=INFERENCE_PLAN.inputs), new_rows(), inputs={"model": trained})
+    run = try_simulate(hs.Plan(protocol, inputs=INFERENCE_PLAN.inputs), new_rows(), inputs={"model": trained})
     assert error in str(run.error)
 
 
 def test_requires_all_training_hosts_in_any_order(trained: hs.Run) -> None:
     actual, reordered = (
-        predicted(hs.simulate(INFERENCE_PLAN, new_rows(hosts=hosts), inputs={"model": trained}))
+        predicted(try_simulate(INFERENCE_PLAN, new_rows(hosts=hosts), inputs={"model": trained}))
         for hosts in (("shop", "phone"), ("phone", "shop"))
     )
     assert actual.tobytes() == reordered.tobytes()
-    error = hs.simulate(INFERENCE_PLAN, new_rows(hosts=["shop"]), inputs={"model": trained}).error
+    error = try_simulate(INFERENCE_PLAN, new_rows(hosts=["shop"]), inputs={"model": trained}).error
     assert "trained with the hosts shop, phone, but this run has shop" in str(error)
 
 
@@ -148,7 +149,7 @@ def test_columns_are_matched_by_name_and_encoding(trained: hs.Run) -> None:
         shop = replace(hs.data.arrays(NEW[4:, columns], None, ids=ids, features=features), codes=codes)
         phone = hs.data.arrays(NEW[4:, COLUMNS["phone"]], None, ids=ids)
         hosts = hs.data.Columns({"shop": shop, "phone": phone})
-        return hs.simulate(INFERENCE_PLAN, {"guest": new_rows()["guest"], "host": hosts}, inputs={"model": trained})
+        return try_simulate(INFERENCE_PLAN, {"guest": new_rows()["guest"], "host": hosts}, inputs={"model": trained})
 
     expected = predicted(predict([1, 2], ["0", "1"]))
     for run in (predict([2, 1], ["1", "0"]), predict([3, 2, 1], ["new", "1", "0"])):
@@ -158,5 +159,5 @@ def test_columns_are_matched_by_name_and_encoding(trained: hs.Run) -> None:
 
 
 def test_missing_model_is_rejected(trained: hs.Run) -> None:
-    assert "has no part of a model; name the run" in str(hs.simulate(hs.Plan(JointPrediction()), new_rows()).error)
+    assert "has no part of a model; name the run" in str(try_simulate(hs.Plan(JointPrediction()), new_rows()).error)
     assert parts(trained)[0].whole == parts(trained)[1][0].whole != b""

@@ -13,6 +13,7 @@ import hansa as hs
 from hansa.core.protocol import PredictionRequest
 from hansa.errors import DataError
 from hansa.simulation.plan_data import load_role_data
+from hansa.simulation.simulate import try_simulate
 from hansa.testing.interception import attempted_anew
 from hansa.vertical.engine.checkpoint import Resumable
 from tests.vertical.row_parts import divide_rows
@@ -118,7 +119,7 @@ def test_every_mode_reproduces_the_training_scores(load, protocol, option):
         assert by_id(online) == pytest.approx({name: expected[name]}, abs=1e-6)
         plan = hs.Plan(hs.vertical.PredictionService(), inputs={"model": "run:model"})
         asked = {"guest": [PredictionRequest(1, [[name]])]}
-        served = hs.simulate(plan, dict(zip(FRAMES, tables, strict=True)), inputs={"model": model}, asked=asked)
+        served = try_simulate(plan, dict(zip(FRAMES, tables, strict=True)), inputs={"model": model}, asked=asked)
         assert served.raise_if_failed().answers["guest"][0].values.array == pytest.approx([expected[name]], abs=1e-6)
 
 

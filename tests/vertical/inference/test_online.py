@@ -11,6 +11,7 @@ import hansa as hs
 from hansa.core.message import Message
 from hansa.errors import ConfigError
 from hansa.simulation.engine.network import Device, Devices
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.vertical import JointPrediction, OnlinePrediction, VerticalRegression
 from hansa.vertical.engine import masked_scores
@@ -67,8 +68,8 @@ def test_runs_over_network() -> None:
 
 def test_invalid_input_is_rejected(model: hs.Run) -> None:
     twice = new_rows() | {"guest": hs.data.arrays(np.zeros((2, 1)), None, ids=["person 5", "Person  5"])}
-    assert "duplicate id in the rows of 'guest'" in str(hs.simulate(ONLINE, twice, inputs={"model": model}).error)
-    assert "has no part of a model" in str(hs.simulate(hs.Plan(OnlinePrediction()), new_rows()).error)
+    assert "duplicate id in the rows of 'guest'" in str(try_simulate(ONLINE, twice, inputs={"model": model}).error)
+    assert "has no part of a model" in str(try_simulate(hs.Plan(OnlinePrediction()), new_rows()).error)
     rejected: list[dict[str, Any]] = [{"key": ()}, {"key": ("sound",)}, {"deadline": 0.0}]
     for settings in rejected:
         with pytest.raises(ConfigError):

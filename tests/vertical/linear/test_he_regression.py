@@ -15,6 +15,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.crypto.he.modular_arithmetic import FixedBaseTable
 from hansa.errors import ConfigError, NonFinite, QuorumNotReached
 from hansa.simulation.engine.network import FaultPlan, NetworkPartition
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.testing.interception import tampered
 from hansa.vertical import MPCRegression, RegressionPart, VerticalRegression
@@ -190,7 +191,7 @@ def test_restart_resume_network_and_failure_conformance() -> None:
 
 def test_dropout_error_names_host() -> None:
     faults = FaultPlan(partitions=(NetworkPartition(("phone",), 0.0, math.inf),))
-    error = hs.simulate(plan(), data(), faults=faults).error
+    error = try_simulate(plan(), data(), faults=faults).error
     assert isinstance(error, QuorumNotReached) and "phone" in str(error)
 
 
@@ -201,7 +202,7 @@ def test_malformed_message_aborts_the_run() -> None:
         return message
 
     protocol = tampered(plan("linear").protocol, truncate)
-    assert "expected 29 ciphertexts from 'phone', got 28" in str(hs.simulate(hs.Plan(protocol), data("linear")).error)
+    assert "expected 29 ciphertexts from 'phone', got 28" in str(try_simulate(hs.Plan(protocol), data("linear")).error)
 
 
 @pytest.mark.parametrize(("family", "settings", "error"), [
@@ -210,7 +211,7 @@ def test_malformed_message_aborts_the_run() -> None:
     ("linear", {"rate": 1e9, "epochs": 9}, "lower the learning rate"),
 ])  # fmt: skip
 def test_invalid_training_is_rejected(family: Family, settings: dict[str, Any], error: str) -> None:
-    assert error in str(hs.simulate(plan(family, **settings), data(family)).error)
+    assert error in str(try_simulate(plan(family, **settings), data(family)).error)
 
 
 def test_large_partial_score_is_not_divergence() -> None:
@@ -222,11 +223,11 @@ def test_large_partial_score_is_not_divergence() -> None:
 def test_table_that_does_not_fit_its_role_is_rejected() -> None:
     tables, unlabelled = data(), hs.data.arrays(X[:, :1], None, ids=np.arange(ROWS))
     other = hs.data.Columns({"shop": hs.data.arrays(X[:, 1:3], TARGETS["logistic"], ids=np.arange(ROWS))})
-    assert "'shop' has labels" in str(hs.simulate(plan(), tables | {"host": other}).error)
+    assert "'shop' has labels" in str(try_simulate(plan(), tables | {"host": other}).error)
     empty = hs.data.arrays(np.zeros((9, 0)), None, ids=np.arange(9))
     error = "'shop' has ids but no features"
-    assert error in str(hs.simulate(plan(), tables | {"host": hs.data.Columns({"shop": empty})}).error)
-    outcome = hs.simulate(plan(), tables | {"guest": hs.data.Columns({"guest": unlabelled})})
+    assert error in str(try_simulate(plan(), tables | {"host": hs.data.Columns({"shop": empty})}).error)
+    outcome = try_simulate(plan(), tables | {"guest": hs.data.Columns({"guest": unlabelled})})
     assert "the guest 'guest' has no labels" in str(outcome.error)
 
 

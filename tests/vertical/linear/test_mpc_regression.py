@@ -16,6 +16,7 @@ from hansa.core.message import Message
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError, MessageError, QuorumNotReached
 from hansa.simulation.engine.network import FaultPlan, NetworkPartition
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import FakeParty, laws
 from hansa.testing.interception import tampered
 from hansa.vertical import MPCRegression
@@ -124,7 +125,7 @@ def test_restart_resume_network_and_failure_conformance() -> None:
 @pytest.mark.parametrize("name", ["phone", "dealer"])
 def test_dropout_error_names_party(name: str) -> None:
     faults = FaultPlan(partitions=(NetworkPartition((name,), 0.0, math.inf),))
-    error = hs.simulate(plan(), data(), faults=faults).error
+    error = try_simulate(plan(), data(), faults=faults).error
     assert isinstance(error, QuorumNotReached) and name in str(error)
 
 
@@ -134,7 +135,7 @@ def test_malformed_message_aborts_the_run() -> None:
             return msgspec.structs.replace(message, values=Tensor(message.values.array[1:]))
         return message
 
-    error = hs.simulate(hs.Plan(tampered(plan().protocol, truncate)), data()).error
+    error = try_simulate(hs.Plan(tampered(plan().protocol, truncate)), data()).error
     assert "HiddenResiduals from 'phone': expected shape (29,), got (28,)" in str(error)
 
 
@@ -160,7 +161,7 @@ def test_mismatched_dealer_randomness_is_rejected() -> None:
         is_target = isinstance(message, DealtNumbers) and to == "phone"
         return msgspec.structs.replace(message, deal=bytes(32)) if is_target else message
 
-    error = hs.simulate(hs.Plan(tampered(plan().protocol, corrupt)), data()).error
+    error = try_simulate(hs.Plan(tampered(plan().protocol, corrupt)), data()).error
     assert "correlated randomness mismatch" in str(error)
 
 
@@ -169,12 +170,12 @@ def test_too_many_features_are_rejected() -> None:
     x, ids = np.random.default_rng(0).normal(size=(24, 23)), np.arange(24)
     bank, shop = hs.data.arrays(x[:, :1], (x[:, 0] > 0).astype(int), ids=ids), hs.data.arrays(x[:, 1:], None, ids=ids)
     message = "too many features: with 24 features and 24 aligned training rows"
-    assert message in str(hs.simulate(plan("logistic", None, epochs=1, test=0.0), {"guest": bank, "host": shop}).error)
+    assert message in str(try_simulate(plan("logistic", None, epochs=1, test=0.0), {"guest": bank, "host": shop}).error)
 
 
 @pytest.mark.slow
 def test_divergent_learning_rate_is_rejected() -> None:
-    error = hs.simulate(plan("linear", 4.0), data("linear")).error
+    error = try_simulate(plan("linear", 4.0), data("linear")).error
     assert isinstance(error, ConfigError)
     (max_rate,) = re.findall(r"lower it to ([0-9.]+),", str(error))
     assert 0.1 < float(max_rate) < 2
@@ -183,7 +184,7 @@ def test_divergent_learning_rate_is_rejected() -> None:
 
 
 def test_invalid_settings_are_rejected() -> None:
-    assert "remove encryption=" in str(hs.simulate(plan(encryption="toy"), data()).error)
+    assert "remove encryption=" in str(try_simulate(plan(encryption="toy"), data()).error)
     with pytest.raises(ConfigError, match="l1 needs a dealer"):
         plan(encryption="toy", l1=0.1)
     with pytest.raises(ConfigError, match='family "poisson" needs a dealer'):

@@ -9,6 +9,7 @@ from sklearn.linear_model import LinearRegression, PoissonRegressor, Ridge
 import hansa as hs
 from hansa.data import sources
 from hansa.errors import ConfigError
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.vertical.linear import target_noise
 from tests.vertical.linear.default_fits import BOTH, he, mpc, predict, read_coefficients, split, train, unpenalized
@@ -188,7 +189,7 @@ def test_unsupported_weights_and_offsets_are_rejected():
         (mpc(family="linear", offset="c3"), split(x, y), "not among the guest's"),
         (mpc(family="poisson", exposure="c0"), split(x, np.abs(y)), "exposure must be positive"),
     ):
-        run = hs.simulate(hs.Plan(protocol), data)
+        run = try_simulate(hs.Plan(protocol), data)
         assert error in str(run.error) and not any(record.round for record in run.history)
     for settings in (
         {"exposure": "a"},

@@ -9,6 +9,7 @@ import numpy as np
 from hypothesis import strategies as st
 
 import hansa as hs
+from hansa.simulation.simulate import try_simulate
 from hansa.vertical import PSI, Alignment
 
 
@@ -22,7 +23,7 @@ def run(align: PSI, guest: Sequence[str], *hosts: Sequence[str], **settings: Any
         "guest": table(guest, labelled=True),
         "host": hs.data.Columns({f"host-{index}": table(ids) for index, ids in enumerate(hosts)}),
     }
-    return hs.simulate(hs.Plan(align), data, **settings)
+    return try_simulate(hs.Plan(align), data, **settings)
 
 
 def intersection_ids(run: hs.Run, party: str, ids: Sequence[str]) -> list[str]:

@@ -17,6 +17,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.crypto.ot import kkrt_oprf
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.simulation.engine.network import FaultPlan, NetworkPartition
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.testing.interception import tampered
 from hansa.vertical import PSI
@@ -146,7 +147,7 @@ def test_unsupported_plans_are_rejected() -> None:
 
 def test_dropout_error_names_party() -> None:
     faults = FaultPlan(partitions=(NetworkPartition(("phone",), 0.0, math.inf),))
-    error = hs.simulate(hs.Plan(PSI(deadline=9.0, method="kkrt")), two_party_data(), faults=faults).error
+    error = try_simulate(hs.Plan(PSI(deadline=9.0, method="kkrt")), two_party_data(), faults=faults).error
     assert isinstance(error, QuorumNotReached) and "phone" in str(error)
 
 

@@ -24,6 +24,7 @@ from hansa.crypto.primitives import ristretto255
 from hansa.errors import DataError, QuorumNotReached
 from hansa.simulation.engine.network import FaultPlan, NetworkPartition
 from hansa.simulation.parties import build_federation
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.testing.interception import Intercepted, tampered
 from hansa.vertical import GUEST, HOST, PSI, Aligned, Alignment, common_rows, needed
@@ -82,7 +83,7 @@ def test_no_schedule_deadlocks() -> None:
 
 def test_dropout_error_names_party() -> None:
     faults = FaultPlan(partitions=(NetworkPartition(("phone",), 0.0, math.inf),))
-    outcome = hs.simulate(hs.Plan(PSI(deadline=10.0)), three_party_data(), faults=faults)
+    outcome = try_simulate(hs.Plan(PSI(deadline=10.0)), three_party_data(), faults=faults)
     assert isinstance(outcome.error, QuorumNotReached) and "phone" in str(outcome.error)
 
 
@@ -115,7 +116,7 @@ def test_hosts_enforce_min_intersection() -> None:
     async def program(me: Party, original: Any) -> object:
         return await (lax_program if me.name == "guest" else original)(me)
 
-    outcome = hs.simulate(replace(plan, protocol=Intercepted(plan.protocol, program)), three_party_data())
+    outcome = try_simulate(replace(plan, protocol=Intercepted(plan.protocol, program)), three_party_data())
     assert isinstance(outcome.error, QuorumNotReached) and "guest" not in outcome.results
     rejected = [str(failure.error) for failure in outcome.failures if failure.party in ("shop", "phone")]
     assert len(rejected) == 2 and all("have fewer than 3 ids in common" in error for error in rejected)
@@ -191,7 +192,7 @@ def run_tampered(change: Callable[[Array], Array], kind: type[Message], to: str)
         part = "points" if kind is Blinded else "places"
         return msgspec.structs.replace(message, **{part: Tensor(change(getattr(message, part).array))})
 
-    return hs.simulate(hs.Plan(tampered(AlignOnly(PSI(deadline=9.0)), rewrite)), three_party_data())
+    return try_simulate(hs.Plan(tampered(AlignOnly(PSI(deadline=9.0)), rewrite)), three_party_data())
 
 
 def test_malformed_message_fails_run_and_names_sender() -> None:
@@ -206,13 +207,13 @@ def test_malformed_message_fails_run_and_names_sender() -> None:
 
 
 def test_earlier_alignment_is_reused() -> None:
-    earlier = hs.simulate(hs.Plan(PSI()), three_party_data())
+    earlier = try_simulate(hs.Plan(PSI()), three_party_data())
     plan = hs.Plan(AlignOnly(PSI()), inputs={"alignment": "run:customers"})
     later = hs.simulate(plan, three_party_data(), inputs={"alignment": earlier}).raise_if_failed()
     assert "Blinded" not in {entry.kind for entry in later.log.entries}
     assert intersection_ids(later, "guest", BANK) == intersection_ids(earlier, "guest", BANK)
     more = replace(plan, protocol=AlignOnly(PSI(min_intersection=3)))
-    assert "fewer than 3 ids" in str(hs.simulate(more, three_party_data(), inputs={"alignment": earlier}).error)
+    assert "fewer than 3 ids" in str(try_simulate(more, three_party_data(), inputs={"alignment": earlier}).error)
 
 
 @pytest.mark.parametrize("short", [None, 0, 1, 2, 3])
@@ -252,7 +253,7 @@ def test_malformed_x25519_batch_is_rejected(change: Any, pattern: str, monkeypat
         return change(message) if is_target else message
 
     monkeypatch.setattr(ecdh_ring, "X25519_THRESHOLD", 0)
-    error = hs.simulate(hs.Plan(tampered(AlignOnly(PSI(deadline=9.0)), rewrite)), three_party_data()).error
+    error = try_simulate(hs.Plan(tampered(AlignOnly(PSI(deadline=9.0)), rewrite)), three_party_data()).error
     assert pattern in str(error)
 
 

@@ -16,6 +16,7 @@ from hansa.core.tensor import Tensor
 from hansa.crypto.primitives import ristretto255
 from hansa.errors import ConfigError
 from hansa.simulation.engine.network import FaultPlan
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.testing.interception import attempted_anew, tampered
 from hansa.vertical import PSI, IdKey, IdLists, UnbalancedPSI
@@ -39,7 +40,7 @@ def run_setup(data: dict[str, Any], **settings: Any) -> hs.Run:
 
 def run_query(data: dict[str, Any], setup: hs.Run, align: PSI | None = None, **settings: Any) -> hs.Run:
     plan = QUERY_PLAN if align is None else hs.Plan(align, inputs=QUERY_PLAN.inputs)
-    return hs.simulate(plan, data, inputs={"ids": setup}, **settings)
+    return try_simulate(plan, data, inputs={"ids": setup}, **settings)
 
 
 @pytest.mark.slow
@@ -125,7 +126,7 @@ def test_batches_may_arrive_out_of_order(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_unsupported_queries_are_rejected() -> None:
     data = parties(BANK, PHONE)
     setup = run_setup(data, max_queries=3)
-    aligned = hs.simulate(hs.Plan(PSI()), data)
+    aligned = try_simulate(hs.Plan(PSI()), data)
     for run, pattern in [
         (run_query(data, setup), "more than the 3 ids that UnbalancedPSI.max_queries"),
         (run_query(parties(BANK, [*PHONE, "zoe"]), setup), "ids have changed since the PSI setup"),
@@ -162,9 +163,9 @@ def test_malformed_message_fails_run_and_names_sender() -> None:
             return message
 
         if kind is ListedIds:
-            error = hs.simulate(hs.Plan(tampered(UnbalancedPSI(), rewrite)), three_party_data()).error
+            error = try_simulate(hs.Plan(tampered(UnbalancedPSI(), rewrite)), three_party_data()).error
         else:
-            error = hs.simulate(
+            error = try_simulate(
                 hs.Plan(tampered(PSI(), rewrite), inputs=QUERY_PLAN.inputs), three_party_data(), inputs={"ids": setup}
             ).error
         assert error is not None and pattern in str(error)

@@ -17,6 +17,7 @@ from hansa.core.protocol.role import list_result_messages
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError
 from hansa.simulation import inputs as run_inputs
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.testing.interception import tampered
 from hansa.vertical import (
@@ -83,7 +84,7 @@ def load_history(history=HISTORY):
 
 def simulate(protocol, data, asked=None, record=(), **inputs):
     plan = hs.Plan(protocol, inputs=dict.fromkeys(inputs, "run:earlier"))
-    return hs.simulate(plan, data, inputs=inputs, asked=asked, record=record)
+    return try_simulate(plan, data, inputs=inputs, asked=asked, record=record)
 
 
 def train(data, **settings):

@@ -11,6 +11,7 @@ from sklearn.metrics import log_loss, roc_auc_score
 
 import hansa as hs
 from hansa.errors import ConfigError
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.vertical import Binning, JointPrediction, MPCRegression, OnlinePrediction
 from hansa.vertical.engine.masked_scores import HostScores
@@ -70,7 +71,7 @@ def load(rows, guest=COLUMNS["guest"], hosts=("bureau", "shop"), *, is_weighted=
 def train(guest=COLUMNS["guest"], hosts=("bureau", "shop"), is_weighted=False, **settings):
     protocol = MPCRegression(**{"bands": 6, "scorecard": PointSettings(), **settings})
     data = load(TABLE[:N_KNOWN], guest, hosts, is_weighted=is_weighted)
-    return hs.simulate(hs.Plan(protocol), data, record=("guest",))
+    return try_simulate(hs.Plan(protocol), data, record=("guest",))
 
 
 @cache

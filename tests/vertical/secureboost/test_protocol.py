@@ -17,6 +17,7 @@ from hansa.errors import ConfigError, MessageError, MissingExtra, QuorumNotReach
 from hansa.learners.boosting.gradient_boosting import ValidationRows
 from hansa.learners.boosting.grower import Growth
 from hansa.simulation.engine.network import FaultPlan, NetworkPartition
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import FakeParty, laws
 from hansa.testing.interception import tampered
 from hansa.vertical import SecureBoost
@@ -181,7 +182,7 @@ def test_restart_resume_network_and_failure_conformance() -> None:
 
 def test_dropout_error_names_host() -> None:
     faults = FaultPlan(partitions=(NetworkPartition(("phone",), 0.0, math.inf),))
-    error = hs.simulate(plan(), data(), faults=faults).error
+    error = try_simulate(plan(), data(), faults=faults).error
     assert isinstance(error, QuorumNotReached) and "phone" in str(error)
 
 
@@ -233,7 +234,7 @@ def test_malformed_host_message_fails_run(kind: type[Message], change: Any, expe
     def corrupt(sender: str, to: str, message: Message) -> Message:
         return change(message) if isinstance(message, kind) and sender == "shop" else message
 
-    assert expected_error in str(hs.simulate(hs.Plan(tampered(plan().protocol, corrupt)), data()).error)
+    assert expected_error in str(try_simulate(hs.Plan(tampered(plan().protocol, corrupt)), data()).error)
 
 
 @pytest.mark.parametrize("rows", [[3, 1], [1, 1], [-1, 2], [2, 9], [1.0, 2.0], [[1], [2]], [False, True]])
@@ -279,5 +280,5 @@ def test_invalid_settings_are_rejected() -> None:
         with pytest.raises(ConfigError, match=expected_error):
             plan(**settings)
     expected_error = "names columns of bank, and the parties are guest, shop, phone"
-    assert expected_error in str(hs.simulate(plan(categorical={"bank": (0,)}), data()).error)
-    assert "cannot fill two leaves" in str(hs.simulate(plan(replace(SMALL_TREES, min_samples_leaf=61)), data()).error)
+    assert expected_error in str(try_simulate(plan(categorical={"bank": (0,)}), data()).error)
+    assert "cannot fill two leaves" in str(try_simulate(plan(replace(SMALL_TREES, min_samples_leaf=61)), data()).error)

@@ -20,6 +20,7 @@ from hansa.learners import MLP, SGD
 from hansa.learners.metrics import roc_auc
 from hansa.simulation import inputs as run_inputs
 from hansa.simulation.engine.network import Device, Devices, FaultPlan, NetworkPartition
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import LeastSquares, laws
 from hansa.testing.interception import tampered
 from hansa.vertical import JointPrediction, NetworkPart, Predictions, SplitLearning
@@ -200,7 +201,7 @@ def test_result_is_independent_of_host_speed() -> None:
 
 def test_dropout_error_names_host() -> None:
     faults = FaultPlan(partitions=(NetworkPartition(("phone",), 0.0, math.inf),))
-    error = hs.simulate(plan(), data(), faults=faults).error
+    error = try_simulate(plan(), data(), faults=faults).error
     assert isinstance(error, QuorumNotReached) and "phone" in str(error)
 
 
@@ -211,7 +212,7 @@ def test_malformed_message_aborts_the_run(kind: type[Message], value: float) -> 
             return msgspec.structs.replace(message, values=Tensor(np.full((10, 3), value, np.float32)))
         return message
 
-    assert "malformed cut-layer tensor" in str(hs.simulate(hs.Plan(tampered(plan().protocol, broken)), data()).error)
+    assert "malformed cut-layer tensor" in str(try_simulate(hs.Plan(tampered(plan().protocol, broken)), data()).error)
 
 
 EPOCHS = 4
@@ -301,12 +302,12 @@ def test_host_failure_is_reported_without_waiting_for_other_hosts() -> None:
             raise DataError("its key is lost")  # 'shop' waits for this key
         return message
 
-    run = hs.simulate(hs.Plan(tampered(plan(secure_sum=True).protocol, fails)), data())
+    run = try_simulate(hs.Plan(tampered(plan(secure_sum=True).protocol, fails)), data())
     assert "phone withdrew (DataError)" in str(run.error) and run.time == 0.0
 
 
 def test_secure_sum_with_one_host_is_rejected() -> None:
-    error = hs.simulate(plan(secure_sum=True), data(hosts=["shop"])).error
+    error = try_simulate(plan(secure_sum=True), data(hosts=["shop"])).error
     assert "secure_sum needs at least two hosts" in str(error)
 
 

@@ -7,6 +7,7 @@ import pytest
 import hansa as hs
 from hansa.errors import ConfigError
 from hansa.export import export
+from hansa.simulation.simulate import try_simulate
 from tests.vertical.transfer_learning.cases import plan
 
 pytestmark = pytest.mark.slow
@@ -42,7 +43,7 @@ def train(folder, guest, host, host_options="", **settings):
         "guest": hs.data.load(f"csv:{folder}/bank.csv?ids=customer&target=outcome"),
         "host": hs.data.load(f"csv:{folder}/shop.csv?ids=customer{host_options}"),
     }
-    return hs.simulate(plan(**settings), data, folder=folder / "run", replace=True)
+    return try_simulate(plan(**settings), data, folder=folder / "run", replace=True)
 
 
 def measure_loss(run, people):

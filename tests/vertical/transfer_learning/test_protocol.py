@@ -15,6 +15,7 @@ from hansa.crypto.he.schemes import secret_key
 from hansa.errors import ConfigError, DataError, MessageError, QuorumNotReached
 from hansa.learners import GradientBoosting
 from hansa.simulation.engine.party import SimulatedParty
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.testing.interception import tampered
 from hansa.vertical import SecureBoost, SplitLearning, TransferPart, VerticalRegression
@@ -144,7 +145,7 @@ def test_guest_decrypts_no_more_sums_than_agreed():
             return replace(message, values=Tensor(np.tile(message.values.array, (2, 1))))
         return message
 
-    run = hs.simulate(hs.Plan(tampered(plan().protocol, ask_twice)), tables())
+    run = try_simulate(hs.Plan(tampered(plan().protocol, ask_twice)), tables())
     assert isinstance(run.error, MessageError) and "must ask for" in str(run.error)
 
 
@@ -164,7 +165,7 @@ def test_restart_resume_network_and_failure_conformance():
     ],
 )
 def test_small_overlap_or_real_targets_fail_the_run(data, kind, error):
-    run = hs.simulate(plan(), data)
+    run = try_simulate(plan(), data)
     assert isinstance(run.error, kind) and error in f"{run.error} {[failure.error for failure in run.failures]}"
 
 

@@ -11,7 +11,7 @@ W = m for uniform weights, and W = sum_i min(examples_i / max_weight, 1) otherwi
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from decimal import ROUND_CEILING, Context
 from typing import Any, Final
 
@@ -30,13 +30,20 @@ _LOW_MEAN_WEIGHT: Final = 0.1
 """Below this mean weight, ``max_weight`` is so far above the clients' sizes that the note advises lowering it."""
 
 
-def describe_rounding(bits: int, parties: int | None, max_weight: float | None, before: Sequence[Any]) -> str:
+def describe_rounding(
+    bits: int,
+    parties: int | None,
+    max_weight: float | None,
+    before: Sequence[Any],
+    choose_range: Callable[[float], float],
+) -> str:
     """Return the bound on the rounding error for ``hansa explain``; empty if a noise stage does the rounding.
 
     Args:
         bits, max_weight: the settings of the secure sum.
         parties: the number of summands, if known.
         before: the pipeline's client stages.
+        choose_range: returns the sum's fixed-point range for a clip norm.
     """
     if any(isinstance(stage, Codec) for stage in before):
         return ""
@@ -57,7 +64,7 @@ def describe_rounding(bits: int, parties: int | None, max_weight: float | None, 
     if clip_norm is None or any(isinstance(stage, Adaptive) for stage in before):
         unknown_factors.append("the round's clip norm")
     else:
-        max_error *= clip_norm
+        max_error *= choose_range(clip_norm)
     if not parties:
         unknown_factors.append("the number of parties")
     if max_weight is not None and bits == 64:

@@ -33,6 +33,7 @@ class PlaintextInput(Numbered, frozen=True, omit_defaults=True):
         values: its clipped update, its integer codes under distributed DP, or its summands of an exact sum.
         form: which of these three ``values`` is.
         seed: the seed of its stochastic rounding.
+        update_seed: the seed for the rounding of an update, if that has its own.
         bound, weight: an update's clip norm, and its weight in the sum, which is at most 1.
         side_values, is_loss_absent: the result of :func:`~hansa.aggregation.secure.side_values.read_side_values`.
         extras, extra_weights: the flat values and the weight of each extra tensor, by name.
@@ -45,6 +46,7 @@ class PlaintextInput(Numbered, frozen=True, omit_defaults=True):
     values: Tensor
     form: Literal["update", "codes", "integers"] = "update"
     seed: bytes = b""
+    update_seed: bytes = b""
     bound: float = 1.0
     weight: float = 1.0
     side_values: list[float] = []
@@ -73,6 +75,7 @@ def make_plaintext_input(
             round=context.round,
             values=update.delta,
             seed=seed,
+            update_seed=value.rounding_seed,
             bound=value.bound,
             weight=weight,
             side_values=side_values,

@@ -6,15 +6,20 @@ client's own rounding seed. It takes time linear in the number of clients.
 
 The simulator chooses this emulation only where no client can drop out between two phases of the real protocol, except
 one that cannot encode its input. Each protocol applies its own thresholds to the roster and to the survivors.
+
+The fixed-point scale depends on the size of the roster, so the inputs normally wait in memory until all have arrived. Those of
+a large round without clipping are instead added as they arrive, at the scale for all invited clients. If one of them then
+fails in its training, the sum is rounded otherwise than the real protocol's.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, final
+from typing import Any, Final, final
 
 import numpy as np
+from msgspec import structs
 
 from hansa.aggregation.secure.extra_words import encode_extra_words
 from hansa.aggregation.secure.fixed_point import FixedPoint
@@ -26,8 +31,12 @@ from hansa.aggregation.secure.update_encoding import sum_encoded_updates
 from hansa.core.extra_tensors import SentExtra
 from hansa.core.patterns.phase import gather
 from hansa.core.protocol import Collected
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Discretized, Mean
+
+_MAX_WAITING_VALUES: Final = 1 << 26
+"""The number of values, over all updates of a round, above which they are added as they arrive: 256 MB in float32."""
+_NO_VALUES: Final = Tensor(np.zeros(0, np.float32))
 
 
 @final
@@ -39,11 +48,17 @@ class PlaintextRound:
         stage: the protocol's settings.
         steps: the server's round.
         inputs: the message of each client in the roster, in the order of invitation.
+        added_codes: the sum of all encoded updates, if they were added as they arrived. The messages then lack them.
     """
 
     stage: SecureSumBase[Any]
     steps: ServerRound
     inputs: dict[str, PlaintextInput]
+    added_codes: Array | None = None
+
+    def count_summands(self, members: Sequence[str]) -> int:
+        """Return the number of summands that sets the fixed-point scale of a group's sum."""
+        return len(members) if self.added_codes is None else len(self.steps.request.invited)
 
     @property
     def roster(self) -> list[str]:
@@ -95,15 +110,9 @@ class PlaintextRound:
 
     def _add_updates(self, messages: Sequence[PlaintextInput], max_summands: int, max_code: int | None) -> EncodedInput:
         """Return the sum of :meth:`SecureSumBase.numbers` over clipped updates, computed for many clients at a time."""
-        layout = self.steps.layout
-        codes = sum_encoded_updates(
-            deltas=[message.values for message in messages],
-            factors=[message.weight / message.bound for message in messages],
-            seeds=[message.seed for message in messages],
-            statistics=0 if layout is None else layout.size - layout.trained,
-            encoding=FixedPoint(self.stage.code_bits, max_summands),
-            max_code=max_code,
-        )
+        codes = self.added_codes
+        if codes is None:
+            codes = _sum_codes(self.stage, self.steps, messages, max_summands, max_code)
 
         total_weight = sum([encode_weight(message.weight, max_summands) for message in messages])
         header = np.array([len(messages), total_weight], np.int64).astype("<u8")
@@ -146,8 +155,31 @@ class PlaintextRound:
         return total
 
 
-async def gather_plaintext(stage: SecureSumBase[Any], steps: ServerRound, end: float) -> PlaintextRound:
+def _sum_codes(
+    stage: SecureSumBase[Any],
+    steps: ServerRound,
+    messages: Sequence[PlaintextInput],
+    max_summands: int,
+    max_code: int | None = None,
+) -> Array:
+    """Return the modular sum of some clients' weighted updates in fixed point."""
+    layout = steps.layout
+    return sum_encoded_updates(
+        deltas=[message.values for message in messages],
+        factors=[message.weight / message.bound for message in messages],
+        seeds=[message.update_seed or message.seed for message in messages],
+        statistics=0 if layout is None else layout.size - layout.trained,
+        encoding=FixedPoint(stage.code_bits, max_summands),
+        max_code=max_code,
+    )
+
+
+async def gather_plaintext(
+    stage: SecureSumBase[Any], steps: ServerRound, end: float, *, may_add_early: bool = False
+) -> PlaintextRound:
     """Receive the clients' inputs in place of a protocol's key exchange, which ends at the fraction ``end`` of the round.
+
+    With ``may_add_early``, all clients are in one sum, and the updates of a large round are added as they arrive.
 
     Raises:
         QuorumNotReached: too few clients responded.
@@ -155,9 +187,22 @@ async def gather_plaintext(stage: SecureSumBase[Any], steps: ServerRound, end: f
     request = steps.request
     received: dict[str, PlaintextInput] = {}
 
+    is_large = len(request.invited) * request.size > _MAX_WAITING_VALUES
+    added_codes = None
+    if may_add_early and is_large:
+        added_codes = np.zeros(request.size, FixedPoint(stage.code_bits, len(request.invited)).dtype)
+
     def take_all(senders: Sequence[str], messages: Sequence[PlaintextInput]) -> bool:
+        usable = [message for message in messages if not message.error]
+        if added_codes is not None and usable:
+            np.add(added_codes, _sum_codes(stage, steps, usable, len(request.invited)), out=added_codes)
+            messages = [structs.replace(message, values=_NO_VALUES) for message in messages]
+
         received.update(zip(senders, messages, strict=True))
         return True
+
+    def take(sender: str, message: PlaintextInput) -> None:
+        take_all([sender], [message])
 
     arrived = await gather(
         steps.me,
@@ -165,13 +210,13 @@ async def gather_plaintext(stage: SecureSumBase[Any], steps: ServerRound, end: f
         request.invited,
         round=steps.round,
         until=steps.get_deadline(end),
-        take=received.__setitem__,
+        take=take,
         enough=request.enough,
         take_all=take_all,
     )
     steps.refused |= arrived.refused
 
     inputs = {name: received[name] for name in request.invited if name in received}
-    plaintext = PlaintextRound(stage, steps, inputs)
+    plaintext = PlaintextRound(stage, steps, inputs, added_codes)
     plaintext.require_quorum(plaintext.roster)
     return plaintext

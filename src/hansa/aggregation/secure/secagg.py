@@ -121,7 +121,7 @@ from hansa.core.privacy.threat_model import ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Collected, CollectRequest, Excused, RoundContext, StageState, Withdraw
 from hansa.core.stated_settings import records_own_arguments
 from hansa.core.tensor import Array, Tensor
-from hansa.core.update import Discretized, Mean
+from hansa.core.update import UNREACHED_CLIP_NORM, Discretized, Mean
 from hansa.crypto.primitives.key_agreement import public_key
 from hansa.crypto.secagg import placeholders
 from hansa.crypto.secagg.pairwise_masks import (
@@ -240,6 +240,8 @@ class GroupSum(NamedTuple):
 
 _MAX_ALGORITHM_WEIGHT: Final = 2.0**31
 """The cap on weights if the plan gives none. In 64 bits, a client with one example is still encoded as finely as in 32."""
+_UNCLIPPED_RANGE: Final = 64.0
+"""The fixed-point range for updates that are not clipped. An update's weight times its norm may then reach 1.4e11."""
 
 
 @final
@@ -333,6 +335,14 @@ class SecureSum(SecureSumBase[S]):
     @property
     def code_bits(self) -> int:
         return WORD_BITS if self._has_uncapped_weights else self.bits
+
+    def choose_range(self, clip_norm: float) -> float:
+        # Uncapped weights are far below the cap, so a small range has room for large updates, and still resolves small ones.
+        return _UNCLIPPED_RANGE if self._is_unclipped(clip_norm) else clip_norm
+
+    def _is_unclipped(self, clip_norm: float) -> bool:
+        """Return whether the sum has the form of the default one, whose clip norm only stands for no clipping."""
+        return self._has_uncapped_weights and clip_norm >= UNREACHED_CLIP_NORM
 
     @property
     def weighting(self) -> str:
@@ -542,9 +552,12 @@ class SecureSum(SecureSumBase[S]):
 
     async def _emulate_sums(self, steps: ServerRound, divide: Partition, least: int, groups: int) -> list[GroupSum]:
         """Compute the result of :meth:`sums` from plaintext inputs, in a simulation."""
-        plaintext = await gather_plaintext(self, steps, _KEYS_END)
-        group_cohort = per_group(steps.context, groups).cohort
         may_exclude_groups = least != 0
+        is_unclipped = steps.request.bound is not None and self._is_unclipped(steps.request.bound)
+        is_one_sum = groups == 1 and not may_exclude_groups
+        plaintext = await gather_plaintext(self, steps, _KEYS_END, may_add_early=is_unclipped and is_one_sum)
+
+        group_cohort = per_group(steps.context, groups).cohort
         min_size = least if may_exclude_groups else _get_min_group_size(steps.context, groups)
 
         sums = []
@@ -558,8 +571,9 @@ class SecureSum(SecureSumBase[S]):
                 continue
 
             steps.require(survivors, threshold)
-            total = await steps.me.compute(plaintext.add, survivors, len(members))
-            sums.append(GroupSum(survivors, total, max_summands=len(members)))
+            max_summands = plaintext.count_summands(members)
+            total = await steps.me.compute(plaintext.add, survivors, max_summands)
+            sums.append(GroupSum(survivors, total, max_summands))
 
         plaintext.require_quorum([name for group in sums for name in group.names])
         return sums

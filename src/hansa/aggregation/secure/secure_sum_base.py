@@ -2,11 +2,12 @@
 
 Client i contributes two integer vectors, which the protocol sums without revealing them:
 
-    codes   w_i * delta_i / C in fixed point, modulo 2^bits (C is the clip norm, w_i <= 1 the client's weight)
+    codes   w_i * delta_i / C in fixed point, modulo 2^bits (C is the range, w_i <= 1 the client's weight)
     words   1, w_i in fixed point, the :mod:`side values <hansa.aggregation.secure.side_values>`, and the
             :mod:`extra tensors <hansa.aggregation.secure.extra_words>`, modulo 2^64
 
-The first word of the sum must equal the number of summands, which detects masks that failed to cancel.
+The range is the clip norm, except as :meth:`SecureSumBase.choose_range` says. The first word of the sum must equal the number
+of summands, which detects masks that failed to cancel.
 
 A protocol subclasses :class:`SecureSumBase` and implements the two sides of a round:
 
@@ -21,10 +22,12 @@ The server *excuses* a client by telling it that the round continues without it,
 from __future__ import annotations
 
 import math
+import struct
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from hashlib import sha256
 from itertools import chain
 from typing import Any, ClassVar, Final, Literal, NamedTuple, NoReturn, TypeAlias, TypeVar, final
 
@@ -66,7 +69,7 @@ from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Discretized, Mean
 from hansa.crypto.primitives.key_agreement import check_public_key
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_corrupt, count_honest, min_summands
-from hansa.errors import ConfigError, IdentityError, MessageError, QuorumNotReached, RunError, SealError
+from hansa.errors import ConfigError, IdentityError, MessageError, NonFinite, QuorumNotReached, RunError, SealError
 
 M = TypeVar("M", bound=Numbered)
 S = TypeVar("S", Bounded, Discretized)
@@ -214,6 +217,42 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
         """The bit width in which each coordinate is summed."""
         return self.bits
 
+    def choose_range(self, clip_norm: float) -> float:
+        """Return the magnitude of a weighted update that fills the fixed-point range."""
+        return clip_norm
+
+    def _fit_range(self, value: SecureInput, context: RoundContext) -> SecureInput:
+        """Return a client's input with the fixed-point range as its bound, if that is not its clip norm.
+
+        Raises:
+            NonFinite: the weighted update is outside that range.
+        """
+        if isinstance(value, WithExtras):
+            return value._replace(value=self._fit_range(value.value, context))
+        if not isinstance(value, Bounded):
+            return value
+
+        fixed_point_range = self.choose_range(value.bound)
+        if fixed_point_range == value.bound:
+            return value
+
+        update = value.update
+        layout = context.params.layout
+        n_statistics = layout.size - layout.trained
+        norm = update.delta.norm(update.delta.shape[0] - n_statistics)
+        max_weighted_norm = fixed_point_range * (self.weight_cap or 1.0)
+        if update.weight * norm > max_weighted_norm:
+            raise NonFinite(
+                f"the update has a norm of {norm:.3g}, which at this site's weight is too large for the secure sum",
+                remedy="lower the learning rate or scale the data; if such updates are right, give the plan the"
+                " stages 'clip', with a clip_norm just above theirs, and 'secure_sum'",
+            )
+
+        # Rounding protects nothing. Without a secret seed, a run gives the same bits in a simulation and on nodes, and after
+        # any interruption. The weight and the loss only keep the clients' rounding errors independent.
+        varying = struct.pack("<qdd", context.round, update.weight, update.scalars.get("loss", 0.0))
+        return Bounded(update, fixed_point_range, rounding_seed=sha256(varying).digest())
+
     def requirements(self) -> Requirements:
         if self.max_weight is not None:
             return Requirements(weight_handling=WeightHandling("reported", is_chosen=True, cap=self.max_weight))
@@ -306,7 +345,7 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
 
     def describe_rounding(self, cohort: int | None, before: Sequence[Any]) -> str:
         """Return the bound on the rounding error of the mean, after the client stages ``before``."""
-        return describe_rounding(self.code_bits, cohort, self.weight_cap, before)
+        return describe_rounding(self.code_bits, cohort, self.weight_cap, before, self.choose_range)
 
     @abstractmethod
     async def take_part(self, me: Party, answers: ClientInbox, occasion: RoundContext, value: SecureInput) -> None:
@@ -325,8 +364,9 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
             await self._send_plaintext(me, to, context, value)
             return NOTHING
 
+        fitted = self._fit_range(value, context)
         with suppress(ExcusedFromRound):
-            await self.take_part(me, ClientInbox(me, to, context), context, value)
+            await self.take_part(me, ClientInbox(me, to, context), context, fitted)
         return NOTHING
 
     def is_emulated_directly(self, me: Party) -> bool:
@@ -337,7 +377,8 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
         self, context: RoundContext, value: SecureInput, secret: Callable[[str, int], bytes]
     ) -> PlaintextInput:
         """Return a client's only message in the direct emulation; ``secret`` is its :meth:`Party.secret`."""
-        return make_plaintext_input(context, value, self.weight_cap, secret(ROUNDING_LABEL, context.round))
+        fitted = self._fit_range(value, context)
+        return make_plaintext_input(context, fitted, self.weight_cap, secret(ROUNDING_LABEL, context.round))
 
     async def _send_plaintext(self, me: Party, to: str, context: RoundContext, value: SecureInput) -> None:
         """Run the client's side of the direct emulation."""
@@ -421,7 +462,9 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
         n_statistics = 0 if layout is None else layout.size - layout.trained
         weight = 1.0 if self.weight_cap is None else min(update.weight / self.weight_cap, 1.0)
         encoding = FixedPoint(self.code_bits, parties)
-        codes = encode_update(update.delta, weight / value.bound, n_statistics, encoding, rounding)
+        codes = encode_update(
+            update.delta, weight / value.bound, n_statistics, encoding, value.rounding_seed or rounding
+        )
 
         side_words = encode_side_values(update, weight * self.side_scale, scalars, layout, parties, rounding)
         header = np.array([1, encode_weight(weight, parties)], np.int64).astype("<u8")
@@ -438,7 +481,8 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
         request = steps.request
         assert request.bound is not None
 
-        totals = self._split_sums(steps, sums, request.bound)
+        fixed_point_range = self.choose_range(request.bound)
+        totals = self._split_sums(steps, sums, fixed_point_range)
         weight = totals.weight
         if not weight > 0:
             raise steps.abort("the clients' weights do not add up to a positive number")
@@ -447,7 +491,7 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
         divisor = float(request.cohort) if request.fixed else weight
         # 16-bit models are held in float32, as their plain mean is.
         dtype = "float64" if request.dtype == "float64" else "float32"
-        delta = decode_sums(totals.vectors, request.bound / divisor, dtype)
+        delta = decode_sums(totals.vectors, fixed_point_range / divisor, dtype)
 
         if not request.fixed:  # DP noise follows, and would not cover a note about the exact mean
             # Each of the `count` independent roundings has a standard deviation of at most half an LSB.

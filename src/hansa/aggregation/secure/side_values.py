@@ -19,6 +19,7 @@ import numpy as np
 from hansa.aggregation.clipping import read_slice
 from hansa.aggregation.secure.fixed_point import BLOCK
 from hansa.aggregation.secure.wide_encoding import LIMBS, MAX_MAGNITUDE, decode_wide, encode_wide, split_limbs
+from hansa.core.learner.script_reports import FROZEN_SCALARS
 from hansa.core.params import Layout
 from hansa.core.protocol import RoundContext
 from hansa.core.tensor import Array, is_half
@@ -78,7 +79,7 @@ def read_side_values(update: Update, scalars: Sequence[str], layout: Layout | No
     if is_loss_absent:
         values = {**values, "loss": 0.0}
 
-    side = [float(values[name]) for name in scalars] + statistics
+    side = [float(values.get(name, 0.0) if name in FROZEN_SCALARS else values[name]) for name in scalars] + statistics
     for index, value in enumerate(side):
         if not abs(value) < MAX_MAGNITUDE:
             what = f"the scalar {scalars[index]!r}" if index < len(scalars) else "a running statistic"

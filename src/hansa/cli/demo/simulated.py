@@ -11,7 +11,7 @@ from hansa.horizontal import FedAvg
 from hansa.learners import MLP, SGD
 from hansa.monitoring.run_folder import numbered
 from hansa.plan import Plan
-from hansa.simulation.simulate import simulate
+from hansa.simulation.simulate import try_simulate
 
 
 def simulated_demo(out: Path | None, json: bool) -> None:
@@ -28,5 +28,5 @@ def simulated_demo(out: Path | None, json: bool) -> None:
         show_detail(skew.measure(data).text() + "\n")
 
     folder = numbered(out or Path("runs", "demo-*"))
-    run = simulate(plan, data, folder=folder, trackers=[choose_progress(json)], progress=False, baselines=True)
+    run = try_simulate(plan, data, folder=folder, trackers=[choose_progress(json)], progress=False, baselines=True)
     finish(run, folder, json)

@@ -49,7 +49,7 @@ name = "clip"
 clip_norm = 10.0
 
 [[aggregation]]
-name = "mean"
+name = "secure_sum"               # the server learns only the sum of the updates
 
 [data]
 source = "sklearn:digits"         # hansa list sources
@@ -65,7 +65,6 @@ PRIVATE_TEMPLATE = """\
 # For your own tables: hansa init --private --data 'sites/*.csv' --target COLUMN
 name = "private-digits"
 purpose = "Try differentially private training on handwritten digits."
-seed = 7                          # seeds public randomness; DP noise is secret, and fresh in every deployed run
 published_constructions_only = true
 
 [protocol]

@@ -48,10 +48,11 @@ from hansa.plan.without_dp import read_alternatives
 from hansa.presentation.answer_view import make_view, to_plain_data
 from hansa.reporting.quality import suggest_prediction
 from hansa.simulation.checks import check
+from hansa.simulation.noise_key import add_noise_key
 from hansa.simulation.plan_data import has_site_tables, load_role_data
 from hansa.simulation.rehearsal import describe_loss
 from hansa.simulation.run import Run
-from hansa.simulation.secure_sums import suggest_emulation
+from hansa.simulation.secure_sums import emulates_by_default, suggest_emulation
 from hansa.simulation.settings import TABLES, Simulation, build_settings
 from hansa.simulation.sites import set_launcher
 from hansa.simulation.summary import describe_end, list_results, predicts_tables
@@ -118,6 +119,7 @@ def simulate(
         plan = pin_checkpoints(plan, file.parent, None if resume is None else read_stored_plan(resume))
     if seed is not None:
         plan = plan.with_seed(seed)
+    plan = add_noise_key(plan, resume)  # a private setup draws its noise while the data is loaded
 
     if workers is None:
         workers = settings.workers
@@ -133,7 +135,7 @@ def simulate(
             show_step(f"Simulating {plan.name or file.stem} with {_count_owners(plan, data)}")
         _check_data(plan, data)
         suggestion = suggest_emulation(plan.for_parties(len(data)), len(data))
-        if suggestion and not settings.emulate_secure_sums:
+        if suggestion and not (settings.emulate_secure_sums or emulates_by_default(plan, settings)):
             _announce(suggestion)
 
     if resume is not None:
@@ -148,7 +150,7 @@ def simulate(
         trackers.append(create_tracker(name, plan.name, folder))
 
     console = _start_console(folder.parent) if with_console else None
-    run = simulating.simulate(
+    run = simulating.try_simulate(
         plan,
         data,
         settings=settings,
@@ -280,7 +282,7 @@ def analyze(
     if plot is not None and not plot.parent.is_dir():
         raise ConfigError(f"--plot: the folder {plot.parent} does not exist")
 
-    run = simulating.simulate(plan, settings=settings, progress=is_terminal() and not (quiet or json))
+    run = simulating.try_simulate(plan, settings=settings, progress=is_terminal() and not (quiet or json))
     if run.error is not None:
         _show_rehearsal(run)
 

@@ -5,8 +5,9 @@ The names begin with ``script:``, so that they are not mistaken for metrics of t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Hashable, Mapping
 from enum import IntEnum
+from functools import cache
 from typing import Any, Final, Protocol, runtime_checkable
 
 from hansa.core.examples import Examples
@@ -21,6 +22,9 @@ ENDING: Final = f"{PREFIX}ending"
 _PROJECTION: Final = f"{PREFIX}frozen"
 _SQUARED_PROJECTION: Final = f"{PREFIX}frozen_squared"
 _SQUARED_TOLERANCE: Final = f"{PREFIX}frozen_tolerance"
+_ONE: Final = f"{PREFIX}frozen_one"
+FROZEN_SCALARS: Final = (_PROJECTION, _SQUARED_PROJECTION, _SQUARED_TOLERANCE, _ONE)
+"""The scalars of :func:`describe_frozen`. A secure sum takes them as 0 from a script without such weights."""
 
 
 class Ending(IntEnum):
@@ -49,6 +53,12 @@ class RunsScripts(Protocol):
         ...
 
 
+@cache
+def runs_scripts(kind: Hashable) -> bool:
+    """Return whether a class of learners runs scripts. It is cached, because the check is too slow for every round."""
+    return isinstance(kind, type) and issubclass(kind, RunsScripts)
+
+
 def is_script_report(key: str) -> bool:
     """Return whether a key is one of this module's, and no metric."""
     return key.startswith((RECEIVED, UNCOUNTED, ENDING, _PROJECTION))
@@ -56,11 +66,13 @@ def is_script_report(key: str) -> bool:
 
 def describe_frozen(projection: float, tolerance: float) -> dict[str, float]:
     """Return the scalars whose means give the variance of a projection of the frozen weights across the parties."""
-    return {_PROJECTION: projection, _SQUARED_PROJECTION: projection**2, _SQUARED_TOLERANCE: tolerance**2}
+    return {_PROJECTION: projection, _SQUARED_PROJECTION: projection**2, _SQUARED_TOLERANCE: tolerance**2, _ONE: 1.0}
 
 
 def do_frozen_weights_differ(means: Mapping[str, float]) -> bool:
     """Return whether the means of :func:`describe_frozen` show more than rounding."""
     projection = means.get(_PROJECTION, 0.0)
-    variance = means.get(_SQUARED_PROJECTION, 0.0) - projection * projection
+
+    # A secure sum rounds the total weight, which scales all means alike. The mean of a constant cancels that error.
+    variance = means.get(_ONE, 1.0) * means.get(_SQUARED_PROJECTION, 0.0) - projection * projection
     return variance > means.get(_SQUARED_TOLERANCE, 0.0)

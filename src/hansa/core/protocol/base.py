@@ -190,6 +190,13 @@ class Protocol(RecordsSettings, ABC):
         """Return the records that a base class adds to the :meth:`requirements` of each of its subclasses."""
         return ()
 
+    def can_sum_securely(self, learner: Learner) -> bool:
+        """Return whether the protocol, with its current settings, needs only the sum of the parties' contributions.
+
+        A plan that names no aggregation then gets a secure sum, and otherwise the plain mean.
+        """
+        return False
+
     def fill_defaults(self, aggregation: Aggregation[Any, Any], privacy: Any) -> Mapping[str, Any]:
         """Return new values for a plan's ``aggregation`` and ``privacy``, if the protocol has defaults of its own.
 

@@ -233,7 +233,8 @@ class ProtocolFacts:
         scored_model: the model that it scores, if it trains none.
         stopping_metric: the metric on which a run can stop early; empty if it cannot.
         own_patience: the patience with which it watches that metric although the plan states no rule; otherwise 0.
-        needs_secure_sum: whether a plan that names no aggregation gets a secure sum.
+        sends_exact_histograms: returns whether, with the plan's learner, the server gets histograms without noise whose
+            cells may hold single people.
         secure_sum_caveat: if it sums statistics and not model updates, a sentence without a full stop on what their exact
             totals still reveal. The guarantee of a secure sum without noise includes it.
         count_leaf_rows: returns, for the plan's learner, the number of rows that a tree's leaf is sure to have. A node
@@ -278,7 +279,7 @@ class ProtocolFacts:
     own_patience: int = 0
 
     # Protection
-    needs_secure_sum: bool = False
+    sends_exact_histograms: Callable[[Learner], bool] | None = None
     secure_sum_caveat: str = ""
     count_leaf_rows: Callable[[Learner], int | None] | None = None
     noise: NoiseFacts | None = None

@@ -23,7 +23,6 @@ _USUAL_ATTRIBUTES: Final = (
     "reads_source",
     "reads_float64",
     "handles_gaps",
-    "needs_secure_sum",
     "count_leaf_rows",
 )
 """The fields of :class:`ProtocolFacts` that repeat the attribute of the same name."""

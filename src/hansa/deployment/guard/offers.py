@@ -63,7 +63,6 @@ from hansa.deployment.guard.examination import Examiner
 from hansa.deployment.guard.loading_notices import LoadingNotices
 from hansa.deployment.guard.offer_checks import find_data_owner, require_new, select_policy
 from hansa.deployment.guard.policy import Policy
-from hansa.deployment.guard.policy.profiles import has_open_sums
 from hansa.deployment.guard.privacy_ledger import DataBudgets
 from hansa.deployment.guard.release.checks import needs_hold
 from hansa.deployment.guard.run_facts import RunFacts, collect_facts, covers_persons
@@ -643,8 +642,7 @@ class Offers:
         policy = self._policy_for(offer)
         has_new_definitions = self._uses_data(offer.run) and self._definitions.needs_owner(offer, policy)
         described = self._runs.described(offer.run)
-        sends_open_sums = described is not None and self._uses_data(offer.run) and has_open_sums(described)
-        is_manual = policy.approval == "manual" or has_new_definitions or (sends_open_sums and policy.holds_risky_runs)
+        is_manual = policy.approval == "manual" or has_new_definitions
 
         if described is None or not described.bundle:
             return is_manual

@@ -48,7 +48,7 @@ from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Payload, SentExtra, WithExtras
 from hansa.core.learner import Learner, LocalWork, has_local_statistics, uses_dp_sgd
 from hansa.core.learner.optional import keeps_statistics
-from hansa.core.learner.script_reports import RunsScripts
+from hansa.core.learner.script_reports import FROZEN_SCALARS, RunsScripts, runs_scripts
 from hansa.core.message import Message
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.model.scaling import Scaling
@@ -301,6 +301,8 @@ def make_round_context(
 def _list_scalars(algorithm: Algorithm, learner: Learner) -> tuple[str, ...]:
     if uses_dp_sgd(learner):
         return (*algorithm.scalars,)
+    if runs_scripts(type(learner)):
+        return (*algorithm.scalars, "loss", *FROZEN_SCALARS)
     return (*algorithm.scalars, "loss")
 
 

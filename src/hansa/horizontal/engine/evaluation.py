@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, Protocol, final
 
@@ -19,7 +18,14 @@ from hansa.core.codes import Code
 from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.held_out import HeldOut
 from hansa.core.learner import BatchLearner, Learner, get_full_model, get_learner_note, has_local_statistics
-from hansa.core.learner.script_reports import PREFIX, RECEIVED, UNCOUNTED, RunsScripts, do_frozen_weights_differ
+from hansa.core.learner.script_reports import (
+    PREFIX,
+    RECEIVED,
+    UNCOUNTED,
+    RunsScripts,
+    do_frozen_weights_differ,
+    runs_scripts,
+)
 from hansa.core.metric_names import (
     SPREAD_STATISTICS,
     MetricName,
@@ -338,7 +344,7 @@ async def report(
     metric_defs = own_metrics(learner)
     metrics = dict(metrics)
     notes = dict(notes)
-    if _runs_scripts(type(learner)):
+    if runs_scripts(type(learner)):
         metrics, script_notes = _read_script_reports(metrics, is_robust=bool(verdicts))
         notes |= script_notes
 
@@ -467,12 +473,6 @@ async def report(
     if new_best.model is params:
         return replace(new_best, model=None)
     return new_best
-
-
-@cache
-def _runs_scripts(kind: Hashable) -> bool:
-    """Return whether a class of learners runs scripts. It is cached, because the check is too slow for every round."""
-    return isinstance(kind, type) and issubclass(kind, RunsScripts)
 
 
 def _read_script_reports(metrics: Mapping[str, float], is_robust: bool) -> tuple[dict[str, float], dict[str, str]]:

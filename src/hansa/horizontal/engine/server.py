@@ -132,8 +132,9 @@ class Synchronous(ValuesClients):
         over_selection: invite this multiple of ``cohort`` and aggregate the first ``cohort`` that answer; at least 1.
         deadline: the round timeout in seconds, after which the server proceeds with the contributions that have
             arrived. All inner timeouts derive from it.
-        quorum: the minimum fraction of the cohort that must contribute, in (0, 1]; or a ``PartyShare`` of it. FedAvg and
-            its closest relatives take two thirds, because a node refuses a round whose result could come from one site.
+        quorum: the minimum fraction of the cohort that must contribute, in (0, 1]; or a ``PartyShare`` of it. In a plan
+            that samples no cohort, the default is 1. Otherwise FedAvg and its closest relatives take two thirds, because a
+            node refuses a round whose result could come from one site.
         missed_quorum: ``"stop"`` ends the run; ``"skip"`` keeps the model and continues with the next round. If the
             privacy accounting relies on secret cohorts, ``"skip"`` still steps with the available contributions and
             noise.
@@ -266,6 +267,18 @@ class Synchronous(ValuesClients):
             explain_no_shared_noise=self._explain_no_shared_noise,
             waits_for="all" if self._shares_noise else "quorum",
         )
+
+    def can_sum_securely(self, learner: Learner) -> bool:
+        if self.attribution is not None:  # a valuation isolates the clients' contributions anyway
+            return False
+
+        try:
+            algorithm = self.algorithm(learner)
+        except ConfigError:  # the plan reports this when it builds the roles
+            return False
+
+        has_compressed_extras = any(extra.codec is not None for extra in algorithm.extras.values())
+        return not (algorithm.has_single_client_coordinates or has_compressed_extras)
 
     def _explain_no_shared_noise(self, learner: Learner) -> str:
         """Return why the sites cannot take each step of one model's training together, with the remedy; empty if they can."""

@@ -273,7 +273,8 @@ class FederatedGBDT(ValuesClients):
         stop: the early stopping rule.
         attribution: values each client by retraining on coalitions; None disables it.
         propose_trees: whether the sites propose the trees, and the sums give only their leaf values and each column's
-            totals in wide bands. A plan sets this where it can. Each total then covers at least ten people, although
+            totals in wide bands. It is the default in a plan, which must state false if its learner cannot work that way, as
+            with survival times, forests and the absolute error. Each total then covers at least ten people, although
             totals overlap and can still reveal single people's outcomes. A round is one sum. The first rounds fit an
             additive model. The run stops by itself once the loss on the sites' held-out rows no longer falls, and removes
             the trees that have clearly raised it. Otherwise, the server gets the exact histograms of all nodes, and the
@@ -432,7 +433,7 @@ class FederatedGBDT(ValuesClients):
             additive_bends=self.additive_bends,
             stopping_metric=self._name_stopping_metric(),
             own_patience=PATIENCE if self.stops_by_itself and not self.stop.ends else 0,
-            needs_secure_sum=self.needs_secure_sum,
+            sends_exact_histograms=self._sends_exact_histograms,
             secure_sum_caveat="" if self.apart else _TOTALS_REVEAL_OUTCOMES,
             count_leaf_rows=self.count_leaf_rows,
             noise=NoiseFacts(
@@ -613,15 +614,19 @@ class FederatedGBDT(ValuesClients):
             roles = evaluator.extend_roles(roles)
         return aggregation.roles(roles, "client", "server")
 
-    @property
-    def needs_secure_sum(self) -> bool:
-        """Whether nothing but secure aggregation can protect each client's histograms, and the plan does not waive that."""
-        noise_suffices = self.record_level_dp is not None and self.record_level_dp.suffices
-        return not (self.reveal_histograms or noise_suffices)
+    def can_sum_securely(self, learner: Learner) -> bool:
+        return not self.reveal_histograms
+
+    def _sends_exact_histograms(self, learner: Learner) -> bool:
+        """Return whether the server gets those of the trees' nodes, or beside proposed trees those of the test scores."""
+        if self.record_level_dp is not None or self.apart:
+            return False
+        return not (isinstance(learner, GrowsTrees) and _evaluates_in_bands(self, learner.form))
 
     def _require_protected_histograms(self, aggregation: Aggregation[Any, Any]) -> None:
         """Check that secure aggregation or DP noise protects each client's histograms, unless the plan waives that."""
-        if self.needs_secure_sum and not aggregation.is_secure:
+        noise_suffices = self.record_level_dp is not None and self.record_level_dp.suffices
+        if not (aggregation.is_secure or self.reveal_histograms or noise_suffices):
             raise ConfigError(
                 "FederatedGBDT: the server would see each party's histograms, which can reveal individual rows; end the"
                 " aggregation with 'secure_sum', or set reveal_histograms = true if the parties trust the server"

@@ -334,6 +334,9 @@ class Hierarchical(Protocol):
     def agrees_on_scaling(self) -> bool:
         return True
 
+    def can_sum_securely(self, learner: Learner) -> bool:
+        return True
+
     def terms(self) -> Terms:
         leaf_terms = [self.collecting(name, self._min_cohort).terms() for name in self.tree.leaves]
         longest = max(leaf_terms, key=lambda terms: terms.rounds or 0)

@@ -158,6 +158,9 @@ class FedEx(Synchronous):
             for combination in product(self.learning_rates, self.local_epochs or (None,), self.proximal)
         ]
 
+    def can_sum_securely(self, learner: Learner) -> bool:
+        return False
+
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         if aggregation.is_secure:
             raise ConfigError(

@@ -36,6 +36,8 @@ _SWITCHES_0_3: Final = {
     "allow_vertical_models": False,
     "allow_split_learning": True,
     "allow_shared_noise": False,
+    "allow_open_sums": True,
+    "allow_exact_histograms": True,
 }
 _SWITCHES_0_4: Final = _SWITCHES_0_3 | {
     "trust_hub": False,
@@ -50,6 +52,11 @@ _SWITCHES_0_6: Final = _SWITCHES_0_4 | {
 }
 _SWITCHES_0_7: Final = _SWITCHES_0_6 | {"allow_split_learning": False}
 _SWITCHES_0_8: Final = _SWITCHES_0_7 | {"allow_shared_noise": True, "hold_retraining": True}
+_SWITCHES_0_9: Final = _SWITCHES_0_8 | {
+    "allow_okamoto_uchiyama": False,
+    "allow_open_sums": False,
+    "allow_exact_histograms": False,
+}
 
 _DISCLOSURE_0_3: Final[dict[str, Any]] = {
     "min_site_rows": 0,
@@ -86,7 +93,7 @@ _EDITIONS: Final = {
     "0.7": (_SWITCHES_0_7, _DISCLOSURE_0_6),
     "0.8": (_SWITCHES_0_8, _DISCLOSURE_0_6),
 }
-"""The defaults of ``[policy]`` and ``[policy.disclosure]`` in each edition. Those of 0.9.0 are the last edition's."""
+"""The defaults of ``[policy]`` and ``[policy.disclosure]`` in each edition. 0.9.0 has the last edition's ``disclosure``."""
 _STRICTEST_EDITION: Final = "0.4"
 
 
@@ -158,7 +165,7 @@ def list_changes(tables: Mapping[str, Any], home: Path) -> list[Change]:
         disclosure = _DISCLOSURE_0_4
     is_trusted = policy.get("profile") == "trusted"
 
-    changes = list(_compare(("policy",), policy, switches, _SWITCHES_0_8))
+    changes = list(_compare(("policy",), policy, switches, _SWITCHES_0_9))
     changes += _compare_disclosure(("policy",), policy, disclosure, is_trusted=is_trusted)
 
     # A rule inherits the switches. Its own disclosure table replaced the policy's, and had the defaults of 0.4 in every edition.

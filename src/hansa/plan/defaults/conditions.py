@@ -17,6 +17,7 @@ from hansa.core.privacy.events import is_mechanism
 from hansa.core.table.spelling import fold
 from hansa.core.terms import PartyShare
 from hansa.plan.defaults.draft import PlanDraft
+from hansa.plan.party_counts import needs_full_quorum
 from hansa.plan.preparation import AUTO, BENDS, may_read_table, read_source_options
 from hansa.plan.private_setup import explain_no_setup, lacks_entries
 from hansa.plan.role_options import list_source_options
@@ -90,6 +91,16 @@ def holds_out_latest_rows(plan: PlanDraft) -> bool:
 
 
 # Horizontal training and its evaluation
+
+
+def invites_every_party(plan: PlanDraft) -> bool:
+    """Return whether the plan samples no cohort, and says nothing of dropouts."""
+    return needs_full_quorum(plan.protocol)
+
+
+def covers_whole_regions(plan: PlanDraft) -> bool:
+    """Return whether each edge of a hierarchy invites all the clients that the plan has named for it."""
+    return plan.get_protocol_setting("cohort") is None
 
 
 def accepts_any_optimizer(plan: PlanDraft) -> bool:
@@ -287,12 +298,15 @@ def boosts_without_noise(plan: PlanDraft) -> bool:
     return plan.protocol_name == "boosting" and plan.get_protocol_setting("record_level_dp") is None
 
 
-def can_propose_trees(plan: PlanDraft) -> bool:
-    """Return whether a plan's trees would otherwise be grown from exact histograms, and can do without them."""
-    has_other_mode = plan.get_protocol_setting("apart") or plan.get_protocol_setting("reveal_histograms")
-    if has_other_mode or not boosts_without_noise(plan):
+def leaves_growth_open(plan: PlanDraft) -> bool:
+    """Return whether a plan boosts trees without noise, bagging, cyclic training or each site's own histograms."""
+    if not boosts_without_noise(plan):
         return False
+    return not (plan.get_protocol_setting("apart") or plan.get_protocol_setting("reveal_histograms"))
 
+
+def can_propose_trees(plan: PlanDraft) -> bool:
+    """Return whether a plan's trees can be fitted without exact histograms."""
     # The plan gives its learner the Cox loss only later.
     has_survival_times = "event" in plan.preparation or "event" in read_source_options(plan.data)
     can_propose = plan.facts.can_propose_trees

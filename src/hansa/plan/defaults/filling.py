@@ -12,6 +12,7 @@ from hansa.config import registry, schema
 from hansa.config.stated import is_stated
 from hansa.core.pipeline import stages
 from hansa.core.stated_settings import get_stated_names
+from hansa.errors import PlanError
 from hansa.plan.checkpoints import add_implied
 from hansa.plan.defaults import conditions
 from hansa.plan.defaults.draft import PlanDraft
@@ -26,9 +27,13 @@ def fill_defaults(given: PlanDraft, stated_fields: Collection[str]) -> PlanDraft
     Args:
         given: the plan as its user wrote it. Its components know which of their settings were stated.
         stated_fields: the names of the plan's own fields that were stated.
+
+    Raises:
+        PlanError: a protected default does not suit the plan, which must therefore state the weaker method.
     """
     plan = _fill_own_fields(given, stated_fields)
     plan = fill_parts(plan, PARTS)
+    _reject_unstated_histograms(plan)
     return _fill_budget(plan)
 
 
@@ -83,6 +88,22 @@ def _fill_own_fields(plan: PlanDraft, stated_fields: Collection[str]) -> PlanDra
         changes["checkpoints"] = add_implied(vars(plan))
 
     return replace(plan, **changes)
+
+
+def _reject_unstated_histograms(plan: PlanDraft) -> None:
+    """Raise ``PlanError`` if the sites cannot propose a plan's trees, and it has chosen no other way to grow them."""
+    if not (conditions.has_no_budget(plan) and conditions.leaves_growth_open(plan)):
+        return
+    if is_stated(plan.protocol, "propose_trees"):  # a filled-in default counts as stated
+        return
+
+    # Another library's trees cannot be grown from histograms either, and the protocol names what they need.
+    if schema.display_name(type(plan.learner)) == "boosted_trees":
+        mistake = (
+            "survival times, forests and the absolute error need exact histograms, from which the server can read"
+            " single people's outcomes; to accept that, set propose_trees = false under [protocol]"
+        )
+        raise PlanError([mistake])
 
 
 def _fill_budget(plan: PlanDraft) -> PlanDraft:

@@ -38,7 +38,7 @@ class NoLearner:
 
 
 def make_plain_mean() -> Aggregation[Any, Any]:
-    """Return the default aggregation. It comes from the registry, because stages are in a higher layer than plans."""
+    """Return ``mean()``. It comes from the registry, because stages are in a higher layer than plans."""
     aggregation: Aggregation[Any, Any] = registry.find("stages", "mean")()
     return aggregation
 

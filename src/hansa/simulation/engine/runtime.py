@@ -135,6 +135,7 @@ class Runtime:
         on_save: Callable[[str], None],
         journals: Collection[str],
         record: Collection[str],
+        noise_key: bytes = b"",
     ) -> None:
         self.roles = roles
         self.rosters = rosters
@@ -162,7 +163,7 @@ class Runtime:
         self.secure_sum_emulation: SecureSumEmulation | None = None
 
         # Copying a keyed hash is cheaper than keying a new one.
-        self._secret_hasher = blake2b(digest_size=32, key=key.digest, person=b"hansa.secret")
+        self._secret_hasher = blake2b(digest_size=32, key=noise_key or key.digest, person=b"hansa.secret")
 
         # The virtual time, in seconds.
         self.clock = 0.0

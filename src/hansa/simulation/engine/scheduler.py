@@ -90,6 +90,7 @@ class Scheduler:
             applies.
         secure_sum_emulation: see :class:`~hansa.core.party.Party`.
         output_checker: that of the data owners' shards, which a vectorized round does not load.
+        noise_key: the root of the parties' secrets; empty to derive them from ``key``.
     """
 
     def __init__(
@@ -113,6 +114,7 @@ class Scheduler:
         load_train: LoadTrain | None = None,
         secure_sum_emulation: SecureSumEmulation | None = None,
         output_checker: OutputChecker | None = None,
+        noise_key: bytes = b"",
     ) -> None:
         # A sole self-starting party needs no journal, because snapshots are taken exactly when it saves.
         n_starters = sum(len(rosters[name]) for name, role in roles.items() if role.starts)
@@ -134,6 +136,7 @@ class Scheduler:
             on_save=self._after_save,
             journals=journalled_roles,
             record=record,
+            noise_key=noise_key,
         )
         self.runtime.secure_sum_emulation = secure_sum_emulation
         self.runtime.output_checker = output_checker

@@ -96,8 +96,6 @@ class RowHistory:
         # An approval of definitions for later runs covers the differences that were shown, in every column.
         approvals = [approval for approval in self._runs.definitions.list_standing() if approval.data == offer.data]
         standing = {key.rpartition("/")[0] for approval in approvals for key in approval.concerns}
-        if not policy.holds_risky_runs:
-            standing |= {f"definitions/{make_digest(approval.definitions.encoded)}" for approval in approvals}
 
         for key in set(review.differences) - set(review.accepted):
             if involves_model(key) and not policy.hold_retraining:

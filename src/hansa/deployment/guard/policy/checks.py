@@ -24,7 +24,12 @@ from hansa.core.terms import UNCOUNTED
 from hansa.deployment.guard.policy import floors
 from hansa.deployment.guard.policy.budget_checks import check_privacy
 from hansa.deployment.guard.policy.definition_checks import check_definitions
-from hansa.deployment.guard.policy.noise_checks import check_delta, check_noise, replaces_output_checker
+from hansa.deployment.guard.policy.noise_checks import (
+    check_delta,
+    check_noise,
+    has_strong_noise,
+    replaces_output_checker,
+)
 from hansa.deployment.guard.policy.refusal import Violations, cite, collect_into, refuse, refuse_if_any
 from hansa.deployment.guard.policy.table import (
     ANY,
@@ -176,6 +181,8 @@ def _check_terms(policy: Policy, plan: PlanSummary, request: RunRequest, claims:
         *_check_stages(policy, plan),
         *_check_group_sizes(policy, plan, request),
         *_check_coalitions(policy, plan, request),
+        *_check_open_sums(policy, plan, request, claims),
+        *_check_exact_histograms(policy, plan, request),
         *(() if needs_noise else _check_row_counts(policy, plan, claims)),
         *_check_disclosure_rules(policy, plan),
         *_check_workload(policy, plan, request.data),
@@ -399,6 +406,41 @@ def _check_coalitions(policy: Policy, plan: PlanSummary, request: RunRequest) ->
     if _SECURE_STAGES.intersection(required) and policy.approval == "automatic" and plan.expense is None:
         remedy = "add a [privacy] table, or ask the owner to approve the run manually"
         yield "require_stages", f"requires secure aggregation, which differences between coalitions undo; {remedy}"
+
+
+def _check_open_sums(policy: Policy, plan: PlanSummary, request: RunRequest, claims: Sequence[DPClaim]) -> Violations:
+    """Check that nobody sees this site's own contribution, unless it has strong noise or the owner has admitted that."""
+    if not plan.safeguards.shows_contributions or policy.allow_open_sums or has_strong_noise(policy, claims):
+        return
+
+    # An aggregate of one site shows the same, and `min_parties` decides on that.
+    is_one_site = plan.group_size == 1 or plan.terms.target_contributions(request.parties) == 1
+    if is_one_site or policy.min_parties == 1:
+        return
+
+    remedy = (
+        "use a secure sum, which is the default wherever the protocol allows it, or ask the node's owner to admit it"
+        f" ({format_admit_command(request.run)})"
+    )
+    yield (
+        "allow_open_sums",
+        f"= false does not allow a plan that shows the server this site's own contribution; {remedy}",
+    )
+
+
+def _check_exact_histograms(policy: Policy, plan: PlanSummary, request: RunRequest) -> Violations:
+    """Check that the server gets no histogram that shows single people, unless the owner has admitted that."""
+    if not plan.safeguards.sends_exact_histograms or policy.allow_exact_histograms or policy.min_rows <= 1:
+        return
+
+    remedy = (
+        "use proposed trees without the metrics average_precision and ks, add a [privacy] table, or ask the node's"
+        f" owner to admit it ({format_admit_command(request.run)})"
+    )
+    yield (
+        "allow_exact_histograms",
+        f"= false does not allow exact histograms, which show the server single people; {remedy}",
+    )
 
 
 def _check_row_counts(policy: Policy, plan: PlanSummary, claims: Sequence[DPClaim]) -> Violations:

@@ -26,6 +26,11 @@ def replaces_output_checker(policy: Policy, plan: PlanSummary, claims: Sequence[
     return is_boosting and bool(claims) and policy.disclosure.check_training
 
 
+def has_strong_noise(policy: Policy, claims: Sequence[DPClaim]) -> bool:
+    """Return whether one of a plan's DP claims protects single rows against the server."""
+    return any(not _find_shortfall(policy, claim) for claim in claims)
+
+
 def check_noise(policy: Policy, claims: Sequence[DPClaim]) -> Violations:
     """Check that one of a plan's DP claims is strong enough to replace ``min_rows`` and the disclosure rules."""
     allows_single_rows = policy.min_rows <= 1

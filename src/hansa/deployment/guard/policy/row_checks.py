@@ -70,6 +70,4 @@ def _are_comparable(new: RowSketch, earlier: RowSketch, min_rows: int) -> bool:
 
 def needs_owner(policy: Policy, cause: str) -> bool:
     """Return whether a difference with this cause holds a run back until the owner has seen it."""
-    if cause == "missing":
-        return policy.holds_risky_runs
     return cause != "selection" or policy.disclosure.check_complements

@@ -117,9 +117,8 @@ class Policy:
             for this node and this offer. The node accepts none until it has read the data, and a resumed run needs new
             ones. The audit log records each approver with their key. All approvers also sign a release, and one of them
             can withhold it.
-        profile: how much the node checks: ``"trusted"``, ``"checked"`` or ``"private"``. Empty is ``"checked"``, except
-            that automatic approval then accepts open sums, and queries whose rows differ from an earlier one's only by
-            a few missing values.
+        profile: how much the node checks: ``"trusted"``, ``"checked"`` or ``"private"``. Empty is ``"checked"``, except as
+            ``per_site_output`` and ``max_epsilon`` say.
 
             ``"trusted"`` lifts the rules of ``disclosure`` that go beyond small counts, except for limits that the
             owner has written. ``"private"`` needs a ``max_epsilon`` for every dataset.
@@ -323,6 +322,11 @@ class Policy:
 
             It counts each ID that a guest looks up in any ``prediction_service`` run. It refuses the other prediction
             protocols and ``scorecard``, and does not otherwise cover PSI and training.
+        allow_open_sums: whether a run may show another party this site's own updates or sums, without strong noise of its own.
+            The plain mean does, and so do robust rules, FedBuff and the valuation of sites. ``min_parties = 1`` allows that too.
+        allow_exact_histograms: whether boosting may show the server exact histograms, from which it can read single people's
+            outcomes even in a secure sum. They come with ``propose_trees = false``, and with the metrics ``average_precision``
+            and ``ks``. ``min_rows = 1`` allows them too.
         allow_evaluation: whether the owner's approval suffices for ``hansa evaluate``. Its model file then need not be in
             ``allowed_models``, and this site may evaluate alone unless ``min_parties`` is above 2. It has no effect under
             automatic approval.
@@ -410,11 +414,19 @@ class Policy:
         "112-bit", comes_later_in(*reversed(KEY_LEVELS)), risk="encryption keys may be too short to protect"
     )
     max_label_epsilon: Mapping[str, float] = setting(dict, raises_any_limit, is_node_wide=True)
+    allow_open_sums: bool = setting(
+        False, is_higher, risk="the server may see this site's own updates or sums, and reconstruct records from them"
+    )
+    allow_exact_histograms: bool = setting(
+        False, is_higher, risk="the server may read single people's outcomes from the histograms of boosted trees"
+    )
     allow_evaluation: bool = setting(True, is_higher)
     allow_checkpoints: bool = setting(True, is_higher)
     allow_vertical_models: bool = setting(True, is_higher)
     allow_split_learning: bool = setting(False, is_higher)
-    allow_okamoto_uchiyama: bool = setting(True, is_higher)
+    allow_okamoto_uchiyama: bool = setting(
+        False, is_higher, risk="a host that deviates from the protocol may recover the guest's key"
+    )
     allow_shared_noise: bool = setting(True, is_higher)
     hold_retraining: bool = setting(True, is_lower)
     share_reasons: bool = setting(False, is_higher)
@@ -607,15 +619,6 @@ class Policy:
 
         lists_both = all(registry.is_listed(part, self.allowlist) for part in (registry.PRETRAINED + name, digest))
         return lists_both or format_pinned(name, digest) in self.allowlist
-
-    @property
-    def holds_risky_runs(self) -> bool:
-        """Whether the owner is asked, even under automatic approval, about open sums and nearly repeated queries.
-
-        Those are queries whose rows differ from an earlier one's only by a few missing values. Nobody may be there to answer
-        at a node that approves automatically, so this holds only once the owner has named a profile.
-        """
-        return self.profile in ("checked", "private")
 
     @property
     def output_checker(self) -> OutputChecker:

@@ -46,6 +46,8 @@ _LIMITS: Final = (
 _SWITCHES: Final = {
     "per_site_output": True,
     "share_reasons": True,
+    "allow_open_sums": True,
+    "allow_exact_histograms": True,
     "published_constructions_only": False,
     "expressions": "approved",
 }
