@@ -179,7 +179,7 @@ def show(name: str) -> Shown:
         model = {} if earlier is None else {"model": earlier}
         plan = hs.Plan(protocol, name=name, inputs={key: f"run:{run.plan.name}" for key, run in model.items()})
         requests = {"guest": [PredictionRequest(1, [["7"]])]} if name == "prediction_service" else None
-        run = hs.simulate(plan, data, inputs=model, asked=requests).raise_if_failed()
+        run = hs.simulate(plan, data, inputs=model, asked=requests)
     else:
         learner = LEARNERS.get(name, SOFTMAX)
         plan = hs.Plan(protocol, learner, name=name) if "learner" in protocol.uses else hs.Plan(protocol, name=name)
@@ -190,9 +190,9 @@ def show(name: str) -> Shown:
 def _train_on_woe(data: Mapping[str, hs.data.Dataset | hs.data.FederatedData]) -> hs.Run:
     """Return the regression on weights of evidence that a scorecard takes as input."""
     selection = hs.vertical.FeatureSelection(woe_encode=True, bins=4, security_level="toy")
-    columns = hs.simulate(hs.Plan(selection), data).raise_if_failed()
+    columns = hs.simulate(hs.Plan(selection), data)
     plan = hs.Plan(hs.vertical.MPCRegression(epochs=2), name="regression", inputs={"columns": "run:selection"})
-    return hs.simulate(plan, data, inputs={"columns": columns}).raise_if_failed()
+    return hs.simulate(plan, data, inputs={"columns": columns})
 
 
 def _show_flower() -> Shown:
@@ -205,7 +205,9 @@ def _show_flower() -> Shown:
 def _run(name: str, plan: hs.Plan) -> Shown:
     rows = np.linspace(-1.0, 1.0, 40)
     table = hs.data.arrays(np.stack([rows, rows**2], axis=1), (rows > 0).astype(np.int64), features=["x", "square"])
-    run = hs.simulate(plan, table.partition(hs.data.IID(), parties=PARTIES)).raise_if_failed()
+
+    # The diagram shows the messages of a deployment, which an emulated secure sum would omit.
+    run = hs.simulate(plan, table.partition(hs.data.IID(), parties=PARTIES), emulate_secure_sums=False)
     return Shown(name, plan, run, explanation(plan), plan.protocol.roles(plan.learner, plan.aggregation))
 
 

@@ -18,6 +18,6 @@ arguments = parser.parse_args()
 write_companies(arguments.data_folder, HERE / "data", companies=arguments.companies, seed=arguments.seed)
 
 run = hs.simulate(HERE / "plan.toml", seed=arguments.seed, folder=HERE / "runs" / "churn", replace=True)
-gains = run.raise_if_failed().gains
+gains = run.gains
 print(gains)
 gains.plot(HERE / "result.svg")

@@ -46,7 +46,7 @@ def main(data_folder=None):
     bank, partner = write_tables(locate("fate-vertical-and-horizontal", data_folder), HERE / "data")
 
     plan = hs.Plan.load(HERE / "plan.toml")
-    run = hs.simulate(plan, folder=HERE / "runs" / "credit", replace=True).raise_if_failed()
+    run = hs.simulate(plan, folder=HERE / "runs" / "credit", replace=True)
 
     gains = hs.Gains.from_scores(
         local={"bank": score_baseline(plan.protocol.trees, bank)},
@@ -59,7 +59,7 @@ def main(data_folder=None):
         print(f"  {gains.get_label(model):<20} {gains.primary.mean(model):.4f}")
     gains.plot(HERE / "result.svg")
 
-    counter = hs.simulate(HERE / "counter.toml", inputs={"model": run}).raise_if_failed()
+    counter = hs.simulate(HERE / "counter.toml", inputs={"model": run})
     print("\nThree customers, scored online:")
     print(counter.results["guest"].to_pandas().round(3).to_string(index=False))
 

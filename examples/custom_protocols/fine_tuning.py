@@ -120,9 +120,9 @@ if __name__ == "__main__":
     data = regression((8, 9, 7, 10))
     learner = LeastSquares()
     training = hs.Plan(hs.FedAvg(rounds=3, cohort=4), learner)
-    global_run = hs.simulate(training, data).raise_if_failed()
+    global_run = hs.simulate(training, data)
     tuning = hs.Plan(FineTune(), learner)
-    tuned = hs.simulate(tuning, data, inputs={"model": global_run}).raise_if_failed()
+    tuned = hs.simulate(tuning, data, inputs={"model": global_run})
 
     losses = tuned.results["server"]
     for name, before, after in zip(data.names, losses["before"], losses["after"], strict=True):

@@ -234,6 +234,6 @@ if __name__ == "__main__":
         "guest": from_parties({"guest": make_shard(features[:, :2], targets)}),
         "host": from_parties({"bank": make_shard(features[:, 2:], np.zeros_like(targets))}),
     }
-    run = hs.simulate(hs.Plan(VerticalLinear(rounds=100)), data).raise_if_failed()
+    run = hs.simulate(hs.Plan(VerticalLinear(rounds=100)), data)
     for party in ("guest", "bank"):
         print(party, "weights", run.states[party].params.flat.round(2).tolist())

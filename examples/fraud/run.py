@@ -22,7 +22,7 @@ print(f"Data: {title}")
 write_banks(table, HERE / "data", banks=arguments.banks, seed=arguments.seed)
 
 run = hs.simulate(HERE / "plan.toml", seed=arguments.seed, folder=HERE / "runs" / "fraud", replace=True)
-gains = run.raise_if_failed().gains
+gains = run.gains
 print(gains)
 
 # The picture is also seen without this output, so it names its data.

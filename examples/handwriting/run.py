@@ -33,7 +33,7 @@ def load_writers(folder):
 
 def main(data_folder=None):
     writers = load_writers(locate("femnist", data_folder))
-    run = hs.simulate(HERE / "plan.toml", writers, baselines=True, baseline_parties=MAX_WRITERS).raise_if_failed()
+    run = hs.simulate(HERE / "plan.toml", writers, baselines=True, baseline_parties=MAX_WRITERS)
 
     print(run.gains)
     run.gains.plot(HERE / "result.svg")

@@ -34,7 +34,7 @@ def main(data_folder=None):
 
     plan = hs.Plan.load(HERE / "plan.toml")
     data = hs.data.local({name: {"root": str(root)} for name, root in sites.items()}, loader=loader)
-    run = hs.simulate(plan, data).raise_if_failed()
+    run = hs.simulate(plan, data)
 
     epochs = plan.protocol.rounds
     pooled_model = train_baseline(pooled_root, epochs, POOLED_LEARNING_RATE)

@@ -102,7 +102,7 @@ def federate(hospitals, rounds):
         aggregation=hs.clip(20.0) | hs.secure_sum(),
     )
     parties = hs.data.local({name: {"root": str(root)} for name, root in hospitals.items()}, loader=loader)
-    return hs.simulate(plan, parties).raise_if_failed()
+    return hs.simulate(plan, parties)
 
 
 def main(rounds=30):

@@ -31,7 +31,7 @@ def main() -> None:
     options = parser.parse_args()
 
     data = letters.phones(options.folder)
-    run = hs.simulate(HERE / "plan.toml", data, seed=options.seed).raise_if_failed()
+    run = hs.simulate(HERE / "plan.toml", data, seed=options.seed)
 
     tests = {phone: data.shard(index).test for index, phone in enumerate(data.names)}
     test_sizes = {phone: len(test) for phone, test in tests.items()}

@@ -35,7 +35,7 @@ def main(data_folder=None):
 
     plan = hs.Plan.load(HERE / "plan.toml")
     data = hs.data.local({name: {"folder": str(folder)} for name, folder in archives.items()})
-    run = hs.simulate(plan, data).raise_if_failed()
+    run = hs.simulate(plan, data)
     run.save_pretrained(HERE / "results" / "adapters")
 
     epochs = plan.protocol.rounds

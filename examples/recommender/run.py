@@ -50,7 +50,7 @@ def main() -> None:
     data = ratings.make_users(ratings.read_histories(folder / "ratings.csv"), catalogue)
 
     learner = Factorization(films=len(catalogue.numbers))
-    run = hs.simulate(make_plan(learner), data, seed=options.seed).raise_if_failed()
+    run = hs.simulate(make_plan(learner), data, seed=options.seed)
 
     errors = {
         "local": compute_test_errors(learner, baselines.make_unknown_films(learner), data),

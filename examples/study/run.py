@@ -33,12 +33,12 @@ def main(data_folder=None):
     copy_tables(locate("heart-disease-4-hospitals", data_folder), HERE / "data")
 
     folder = HERE / "runs" / "heart"
-    study = hs.simulate(HERE / "heart.toml", node="node.toml", folder=folder, replace=True).raise_if_failed()
+    study = hs.simulate(HERE / "heart.toml", node="node.toml", folder=folder, replace=True)
     print_odds_ratios(study.results["server"].tables["meta-analysis"].tables["oldpeak"])
     shutil.copyfile(folder / "answer" / "meta-analysis-oldpeak.svg", HERE / "result.svg")
     print(f"\nAll tables and figures of the study are in {folder.relative_to(HERE) / 'answer'}.")
 
-    prediction = hs.simulate(HERE / "prediction.toml").raise_if_failed()
+    prediction = hs.simulate(HERE / "prediction.toml")
     print(f"\nA shared classifier:\n{prediction.gains}")
 
 

@@ -19,7 +19,7 @@ def show(title, table):
 
 
 def simulate(plan, name):
-    return hs.simulate(plan, folder=Path("runs", name), replace=True, progress=False).raise_if_failed()
+    return hs.simulate(plan, folder=Path("runs", name), replace=True, progress=False)
 
 
 def main():

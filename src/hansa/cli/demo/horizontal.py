@@ -143,6 +143,6 @@ def _list_outbound(log: Path) -> list[dict[str, Any]]:
 
 def _compare_with_rehearsal(run: Run, plan: Plan, table: Path) -> float:
     """Return the largest difference between the probabilities that a run and its simulation predict."""
-    simulated = simulate(plan, progress=False).raise_if_failed().artifact().predict_proba(table)
+    simulated = simulate(plan, progress=False).artifact().predict_proba(table)
     deployed = run.artifact().predict_proba(table)
     return max(float(np.abs(np.array(deployed[name]) - np.array(simulated[name])).max()) for name in deployed)

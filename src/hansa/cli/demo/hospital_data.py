@@ -76,4 +76,4 @@ def simulate_baselines(plan: Plan, folder: Path) -> Run:
     # Plain sums grow the same trees in less time.
     assert isinstance(plan.protocol, FederatedGBDT)
     with_plain_sums = Plan(replace(plan.protocol, reveal_histograms=True), plan.learner)
-    return simulate(with_plain_sums, from_parties(shards), baselines=True, progress=False).raise_if_failed()
+    return simulate(with_plain_sums, from_parties(shards), baselines=True, progress=False)
