@@ -46,18 +46,6 @@ MAIN_METHODS = (
 )
 
 
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory):
-    """The tables, and machines that are started on first use."""
-    nodes = NewNodes(tmp_path_factory.mktemp("usefulness"))
-    tasks.write_tables(nodes.folder)
-    with contextlib.chdir(nodes.folder):
-        try:
-            yield nodes
-        finally:
-            nodes.stop()
-
-
 @dataclass(frozen=True)
 class Rehearsal:
     """A simulated run, whose folder holds every party's result."""
