@@ -174,7 +174,7 @@ class SecureBoost(ValuesHosts):
             with a host's features. None picks it for hosts with at most 16 features and 640 non-empty bins in total,
             as long as the masks for all hosts fit in 2 GiB, and Okamoto-Uchiyama for the others.
             ``"textbook-paillier"`` has full-length randomizers. It is the slowest, and the hub selects it only if a
-            node admits no other; for new nodes it selects Okamoto-Uchiyama. A rehearsal estimates the duration of each.
+            node admits no other, as a new one does. A rehearsal estimates the duration of each.
         security_level: the security level of the guest's key.
         deadline: the timeout for each message, in seconds.
     """
