@@ -64,7 +64,7 @@ def test_json_flag_prints_only_json(capfd: pytest.CaptureFixture[str]) -> None:
     assert {"fedavg", "fedprox", "scaffold", "fedbuff", "d_psgd"} <= {row["name"] for row in listed}
     output = json.loads(ran(capfd, "explain", str(VALID_PLAN), "--json"))
     assert {d["message"] for d in output["disclosures"] if d["receiver"] == "server"} >= {
-        "Contribution",
+        "Masked",
         "SiteEvaluation",
     }
 
@@ -200,9 +200,15 @@ def test_init_plan_reaches_high_accuracy(capfd: pytest.CaptureFixture[str]) -> N
 
 
 def test_explain_lists_disclosures(capfd: pytest.CaptureFixture[str]) -> None:
-    text = ran(capfd, "explain", "-v", str(VALID_PLAN))
+    default = ran(capfd, "explain", "-v", str(VALID_PLAN))
+    assert "guarantee: no party sees a single update" in default and "one party's model update" not in default
+    assert "clip: has no effect" in default and "1e+12" not in default
+
+    Path("open.toml").write_text(VALID_PLAN.read_text() + '[[aggregation]]\nname = "mean"\n')
+    text = ran(capfd, "explain", "-v", "open.toml")
     for sentence in ("one party's model update", "the server sees every party's update", "guarantee: none"):
         assert sentence in text
+
     gossip = ran(capfd, "list", "topologies")
     assert "ring" in gossip
     Path("align.toml").write_text('protocol = { name = "align" }')
@@ -226,7 +232,7 @@ def test_explain_shows_deadline_quorum_and_traffic(capfd: pytest.CaptureFixture[
     text = ran(capfd, "explain", "-v", str(VALID_PLAN))
     assert "timeout: 600 s" in text
     assert "4 clients per round, quorum 3; below the quorum the run fails" in text
-    assert "at least 0.2 kB of Contribution" in text, "four times fifteen float32"
+    assert "at least 0.2 kB of Masked" in text, "four times fifteen float32"
     assert "quorum = 0.66" in text, "defaults are shown too"
     output = json.loads(ran(capfd, "explain", str(VALID_PLAN), "--json"))
     assert output["settings"]["deadline"] == 600.0 and output["model_bytes"] == 60
@@ -442,7 +448,7 @@ def test_leak_audit_fails_on_reconstruction(capfd: pytest.CaptureFixture[str], m
     fast = partial(audit_leak, inversions={"first dense layer": invert_first_layer})
     monkeypatch.setattr("hansa.auditing.gradient_leakage.audit_leak", fast)
     digits = VALID_PLAN.read_text().replace("sklearn:iris", "sklearn:digits").replace('"fedavg"', '"fedsgd"')
-    Path("open.toml").write_text(digits.replace("parties = 5", "parties = 600"))
+    Path("open.toml").write_text(digits.replace("parties = 5", "parties = 600") + '[[aggregation]]\nname = "mean"\n')
     result = json.loads(
         ran(capfd, "privacy-audit", "gradient-inversion", "open.toml", "--out", "seen.png", "--json", code=1)
     )

@@ -9,6 +9,7 @@ from xml.etree import ElementTree as ET
 import pandas as pd
 import pytest
 
+from hansa.cli import main
 from tests.cli.invocation import ran
 from tests.search.plans import PLAN_TEXT
 
@@ -30,7 +31,8 @@ def _inside(tmp_path, monkeypatch):
 
 def test_grid_and_compare_write_the_same_table(capfd):
     command = ["grid", "plan.toml", "--set", "protocol.rounds=1", "--vary", "protocol=fedavg,scaffold"]
-    output = ran(capfd, *command, "--x", "bytes")
+    command += ["--x", "bytes"]  # which needs the real secure sum
+    output = ran(capfd, *command)
     folder = Path("runs", "plan-grid")
     assert "Final test_loss" in output and r"\toprule" in (folder / "table.tex").read_text()
     assert "traffic (kB)" in "".join(ET.parse(folder / "figure.svg").getroot().itertext())
@@ -44,6 +46,15 @@ def test_grid_and_compare_write_the_same_table(capfd):
 
     repeated = json.loads(ran(capfd, *command, "--json"))
     assert (repeated["status"], repeated["reused"], len(repeated["runs"])) == ("completed", 8, 8)
+
+
+def test_compare_says_why_emulated_runs_have_no_bytes(capfd):
+    ran(capfd, "grid", "plan.toml", "--set", "protocol.rounds=1")
+    folders = map(str, Path("runs", "plan-grid").glob("*-seed*"))
+
+    with pytest.raises(SystemExit):
+        main(["compare", *folders, "--metric", "bytes", "--out", "compared"])
+    assert "emulate_secure_sums = false" in " ".join(capfd.readouterr().err.split())
 
 
 def test_exit_codes(capfd):

@@ -15,6 +15,7 @@ def test_submit_flags_override_the_deployment_table(tmp_path, monkeypatch):
 
     requests = []
     monkeypatch.setattr(client, "credentials_at", lambda _: None)
+    monkeypatch.setattr(client, "list_nodes", lambda _: [])
     monkeypatch.setattr(client, "submit", lambda _, request, files: requests.append(request) or "0" * 16)
     with pytest.raises(SystemExit) as stopped:
         main(["submit", str(plan), "--no-check", "--min-parties", "2", "--timeout", "9"])

@@ -105,7 +105,7 @@ def test_summary_covers_result_configuration_and_privacy(tmp_path: Path) -> None
     ):  # fmt: skip
         assert expected in words, expected
     # The plan leaves these at their defaults; no clock moved, and no message of this kind was sent.
-    assert "protocol.quorum" in folded and "learner.optimizer.momentum" in folded
+    assert "protocol.deadline" in folded and "learner.optimizer.momentum" in folded
     assert "virtual time" not in page and "could not take part" not in words
 
 

@@ -35,6 +35,7 @@ from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role,
 from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
+from hansa.core.update import UNREACHED_CLIP_NORM
 from hansa.plan import Plan, plain
 from hansa.plan.exported_learner import find_original_learner
 from hansa.plan.preparation import get_group_column
@@ -62,6 +63,7 @@ from hansa.privacy.threat_models import find_threat_model
 
 _EXACT_METRICS: Final = "Clients report exact metrics and counts of their test rows, which no epsilon covers."
 _NO_MODEL_UPDATE: Final = "has no effect on the extra tensors, and the parties send no model update"
+_NO_CLIPPING: Final = "has no effect here: its norm stands for no clipping"
 _BUNDLED_CODE: Final = (
     "The code bundle {} reads each party's data, and can do whatever that party's launcher allows, such as using the"
     " network. Clipping, noise and secure aggregation run outside it and cover the update that it returns. They do not"
@@ -243,6 +245,9 @@ def _list_protections(
 
         name = schema.type_name(type(stage)) or type(stage).__name__
         settings = _format_settings(stage)
+        if settings.get("clip_norm") == UNREACHED_CLIP_NORM:
+            template = _NO_CLIPPING
+
         facts = get_stage_facts(stage)
         if facts.describe_collusion is not None:
             settings["collusion"] = facts.describe_collusion(_count_cohort(plan, population))

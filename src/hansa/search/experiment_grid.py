@@ -179,6 +179,7 @@ def run_grid(
     if x in table.list_varied() and x not in vary:
         x = "round"
     find_axis(x, list(configurations[0].labels))
+    template = replace(template, counts_bytes="bytes" in (x, *table.metrics))
 
     grid_folder = Path(mkdtemp(prefix="hansa-grid-")) if folder is None else folder
     runs_folder = Path("runs") if folder is None else folder.parent  # where a single run would look for its inputs

@@ -14,6 +14,7 @@ from hansa.errors import ConfigError
 from hansa.plan import DataSpec, Plan
 from hansa.search.grid_design import Configuration
 from hansa.search.plan_template import PlanTemplate, get_table_name
+from hansa.simulation.secure_sums import emulates_by_default
 from hansa.simulation.settings import Simulation
 
 _KEY_LENGTH: Final = 12
@@ -45,6 +46,9 @@ class Cell:
             ConfigError: they are invalid.
         """
         plan, settings = self.template.build(self.changes)
+        if self.template.counts_bytes and emulates_by_default(plan, settings):
+            settings = replace(settings, emulate_secure_sums=False)
+
         data = plan.data
         if data is not None and self.partition_seed is not None:
             data = replace(data, seed=self.partition_seed)

@@ -30,12 +30,14 @@ class PlanTemplate:
         plan: the plan, if it is a Python value.
         tables: otherwise, the tables of its file.
         file: that file, from whose folder its paths and modules are resolved.
+        counts_bytes: whether the runs' traffic is a result, which an emulated secure sum would not give.
     """
 
     settings: Simulation
     plan: Plan | None = None
     tables: Mapping[str, Any] = field(default_factory=dict)
     file: Path = Path()
+    counts_bytes: bool = False
 
     def build(self, changes: Mapping[str, Any]) -> tuple[Plan, Simulation]:
         """Return the plan and the simulation settings with changes by dotted path.

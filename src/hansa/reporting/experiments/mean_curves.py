@@ -74,7 +74,7 @@ def _locate(record: RoundRecord, axis: str, run: SavedRun) -> float:
     if run.secure_sum_emulation == "direct":
         raise ConfigError(
             f"{run.folder} emulated its secure sums, so its bytes are not those of the real protocol; plot against round,"
-            " or repeat the run without emulate_secure_sums"
+            " or repeat the run with emulate_secure_sums = false under [simulation]"
         )
     if record.traffic is None:
         raise ConfigError(

@@ -167,6 +167,13 @@ class ExperimentSummary:
             return [_select_main_metric(runs)]
 
         available = self._list_metrics()
+        is_emulated = any(run.secure_sum_emulation == "direct" for run in runs)
+        if is_emulated and "bytes" in selected and "bytes" not in available:
+            raise ConfigError(
+                "these runs emulated their secure sums, so their bytes are not those of the real protocol; repeat them"
+                " with emulate_secure_sums = false under [simulation]"
+            )
+
         for metric in selected:
             if runs and metric not in available:
                 raise ConfigError(f"no completed run has the metric {metric!r}; {nearest(metric, available)}")
