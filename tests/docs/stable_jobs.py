@@ -35,7 +35,8 @@ for task in client.rounds(model, evaluate=lambda: (30, {"accuracy": 0.5})):
     client.send(model, examples=120)
 """
 
-OPEN = {"aggregation": []}
+OPEN = {"aggregation": [{"name": "mean"}]}
+DEFAULT_AGGREGATION = {"aggregation": None}
 PRIVATE = {"privacy": {"epsilon": 3.0, "unit": "example"}, "codebook": CODEBOOK}
 NO_TRAINING_TABLE = dict.fromkeys(("target", "features", "preparation"))
 QUERY = {"protocol": {"name": "analysis", "query": STUDY}, "learner": None} | NO_TRAINING_TABLE
@@ -56,12 +57,13 @@ HORIZONTAL = {
     "open-proposals": {"protocol": {"name": "boosting", "rounds": 2, "propose_trees": True, "reveal_histograms": True}}
     | OPEN,
     "open-trees": {"protocol": {"name": "boosting", "rounds": 2, "reveal_histograms": True}} | OPEN,
-    "bagging": {"protocol": {"name": "boosting", "rounds": 2, "bagging": True}} | OPEN,
+    "bagging": {"protocol": {"name": "boosting", "rounds": 2, "bagging": True}} | DEFAULT_AGGREGATION,
     "fedavg": average("fedavg"),
+    "open-fedavg": average("fedavg") | OPEN,
     "sampled": average("fedavg", cohort=2),  # a sampled cohort has no session keys
     "penalties": average("fedavg") | OPEN | {"learner": {"name": "softmax", "l2": [0.01, 0.1]}},
     "regression": average("fedavg") | {"learner": {"name": "linear"}, "target": "ferritin", "features": ["age"]},
-    **{name: average(name) | OPEN for name in VARIANTS_OF_FEDAVG},
+    **{name: average(name) | DEFAULT_AGGREGATION for name in VARIANTS_OF_FEDAVG},
     "two-servers": average("fedavg")
     | {"aggregation": [{"name": "clip", "clip_norm": 1.0}, {"name": "two_server_sum"}]},
     "private-fedavg": average("fedavg") | PRIVATE,
@@ -72,16 +74,16 @@ HORIZONTAL = {
         "data": {"source": "site:", "sites": {site: {"path": f"sites/{site}.csv"} for site in SITES}},
         "simulation": {"programs": {"train": {"command": [sys.executable, "train.py"]}}},
     },
-    "driver": average("driver", main=REFERENCE) | OPEN,
-    "hierarchical": average("hierarchical", edges={"region": list(SITES)}) | OPEN,
-    "gossip": average("d_psgd") | OPEN | {"learner": {"name": "softmax", "metrics": ["roc_auc"]}},
+    "driver": average("driver", main=REFERENCE) | DEFAULT_AGGREGATION,
+    "hierarchical": average("hierarchical", edges={"region": list(SITES)}) | DEFAULT_AGGREGATION,
+    "gossip": average("d_psgd") | DEFAULT_AGGREGATION | {"learner": {"name": "softmax", "metrics": ["roc_auc"]}},
     "study": QUERY,
     "study-without-person": QUERY | {"protocol": {"name": "analysis", "query": DIAGNOSIS_COUNTS}},
     "open-query": QUERY | OPEN | {"protocol": HISTOGRAM},
     "private-query": QUERY | {"protocol": HISTOGRAM | {"record_level_dp": {"epsilon": 1.0}}},
     "evaluation": EVALUATION,
     "open-evaluation": EVALUATION | OPEN,
-    "cross-site": {"protocol": {"name": "cross_site"}, "learner": {"name": "softmax"}} | OPEN,
+    "cross-site": {"protocol": {"name": "cross_site"}, "learner": {"name": "softmax"}} | DEFAULT_AGGREGATION,
 }
 """What each job replaces in the starter plan. None removes an entry."""
 

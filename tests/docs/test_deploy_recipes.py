@@ -70,10 +70,7 @@ def read_block(place, language, replacements=None):
     return block
 
 
-# The guide's policy needs three sites in each sum, so none of the three may miss a round.
-TRAINING = read_block(
-    "first-federation.md: 5. Submit a plan and approve it", "toml", {"rounds = 15": "rounds = 3\nquorum = 1.0"}
-)
+TRAINING = read_block("first-federation.md: 5. Submit a plan and approve it", "toml", {"rounds = 15": "rounds = 3"})
 PRIVATE_TRAINING = f"{TRAINING}\n[privacy]\nepsilon = 1.0\n"
 QUERY = """
 name = "hearts"

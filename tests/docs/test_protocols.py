@@ -15,6 +15,8 @@ from hansa.privacy.statement import disclosed
 from hansa.privacy.threat_models import threat_model
 
 REMEDY = "if the change is intended, run `python -m docs.tools.protocols` and review the diff"
+# The page of boosting shows a run with `reveal_histograms`.
+NEED_SINGLE_UPDATES = {"boosting", "fedbuff", "fedex", "ifca"}
 
 
 @pytest.fixture(scope="module")
@@ -78,8 +80,11 @@ def test_page_documents_disclosures_and_settings(name: str, shown: dict[str, Sho
         assert "## Threat model\n\nThe driver and its coordinator may be malicious" in text
     else:
         assert "## Threat model\n\nSemi-honest " in text
-        assert ("no secure aggregation, so" in text) == ("learner" in protocol.uses)
-        assert ("The stage `mean`: The server sees" in text) == ("aggregation" in protocol.uses)
+        has_open_sums = name in NEED_SINGLE_UPDATES
+        has_secure_sum = "aggregation" in protocol.uses and not has_open_sums
+        assert ("no secure aggregation, so" in text) == ("learner" in protocol.uses and not has_secure_sum)
+        assert ("The stage `mean`: The server sees" in text) == has_open_sums
+        assert ("The stage `secure_sum`: A malicious server" in text) == has_secure_sum
     assert ">>> " not in text and ":mod:" not in text and ":class:" not in text
     for line in text.splitlines():
         if line.startswith("| `") and line.count("|") == 4:

@@ -46,6 +46,7 @@ JOBS_BY_TABLE = {
     "private-trees": ("private-trees",),
     "averaged-models": (
         "fedavg",
+        "open-fedavg",
         "sampled",
         "penalties",
         "regression",

@@ -87,7 +87,7 @@ def test_equals_plain_pytorch(name: str) -> None:
 
 
 def test_sends_only_prototypes_and_counts() -> None:
-    plan = hs.Plan(FedProto(rounds=2, cohort=3), LEARNER)
+    plan = hs.Plan(FedProto(rounds=2, cohort=3), LEARNER, hs.mean())
     run = hs.simulate(plan, split(parties=3), record=("server",)).raise_if_failed()
 
     messages = [message for _, message in run.view("server").messages]
