@@ -157,5 +157,14 @@ def test_security_level_without_keys_is_rejected(tmp_path):
 
 
 def test_stage_of_a_default_aggregation_gets_the_value():
-    plan = read(PLANS["arrays"], "aggregation[0].weights=uniform")
-    assert [stage.weights for stage in stages(plan.aggregation)] == ["uniform"]
+    plan = read(PLANS["arrays"], "aggregation[0].clip_norm=2.0", "aggregation[1].weights=uniform")
+
+    clip, secure_sum = stages(plan.aggregation)
+    assert (clip.clip_norm, secure_sum.weights) == (2.0, "uniform")
+
+
+@pytest.mark.parametrize("change", ["weights=uniform", "max_weight=100"])
+def test_default_sum_with_other_weights_needs_a_clip_norm(change):
+    """The default clip norm would be the fixed-point range, in which every update rounds to zero."""
+    with pytest.raises(ConfigError, match=r"lower clip_norm from 1e\+12"):
+        read(PLANS["arrays"], f"aggregation[1].{change}")

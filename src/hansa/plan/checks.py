@@ -9,11 +9,13 @@ from typing import Any, Final
 
 from hansa.config import registry, schema
 from hansa.config.settings import shown
-from hansa.core.capabilities import get_learner_facts
+from hansa.core.capabilities import get_learner_facts, get_stage_facts
 from hansa.core.initial_model import GRAPHS, OTHER_MODEL, SCHEME, UNTRAINED, files_of
 from hansa.core.learner import Learner, TreeLearner
+from hansa.core.pipeline import ClientStage, stages
 from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
 from hansa.core.study import Study
+from hansa.core.update import UNREACHED_CLIP_NORM
 from hansa.plan.defaults.implied_parts import NoLearner, make_plain_mean
 
 _INPUT_PATTERN: Final = re.compile(rf"run:(?!{SCHEME})[^\s/]+|{SCHEME}[0-9a-f]{{64}}")
@@ -101,6 +103,23 @@ def check_aggregation(protocol: Protocol, aggregation: Aggregation[Any, Any]) ->
 
     protocol_name = schema.display_name(type(protocol))
     return [f"{protocol_name} uses no aggregation, so its stages would do nothing: remove [[aggregation]]"]
+
+
+def check_unclipped_sum(aggregation: Aggregation[Any, Any]) -> list[str]:
+    """Return an error if a secure sum would take the default clip norm as its range, and so round every update to zero."""
+    parts = stages(aggregation)
+    if not aggregation.is_secure or any(get_stage_facts(stage).follows_algorithm for stage in parts):
+        return []
+
+    bounds = [stage.bound_after(None) for stage in parts if isinstance(stage, ClientStage)]
+    known_bounds = [bound for bound in bounds if bound is not None]
+    if not known_bounds or min(known_bounds) < UNREACHED_CLIP_NORM:
+        return []
+
+    return [
+        "only secure_sum with weights = 'examples' and without max_weight can add updates that are not clipped; lower"
+        f" clip_norm from {min(known_bounds):g} to just above the norm of an update"
+    ]
 
 
 def check_inputs(inputs: Mapping[str, str]) -> list[str]:

@@ -356,6 +356,7 @@ class Plan(RecordsSettings):
             )
         if self.sends_calibration and (self.privacy is not None or self.dp_unit):
             errors.append("calibration_error sends exact counts, which differential privacy does not cover; use brier")
+        errors += checks.check_unclipped_sum(self.aggregation)
         return errors + checks.check_aggregation(self.protocol, self.aggregation)
 
     def _attach_code(self) -> list[str]:
