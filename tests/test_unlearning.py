@@ -139,6 +139,25 @@ def test_federaser_replays_run_and_approximates_retraining(
     assert 0 < distance < 0.5 * exact.distance
 
 
+@pytest.mark.parametrize("settings", [{}, {"emulate_secure_sums": True}], ids=["by default", "as stated"])
+def test_retraining_emulates_the_secure_sum_as_the_run_did(settings, tmp_path):
+    hs.simulate(hs.Plan(hs.FedAvg(rounds=1), LEARNER), DATA, folder=tmp_path / "run", **settings)
+
+    retrained = unlearn_party(tmp_path / "run", "client-2", DATA, out=tmp_path / "without").run
+
+    assert retrained.secure_sum_emulation == "direct"
+
+
+@pytest.mark.parametrize(("seed", "is_secret"), [(None, True), (3, False)])
+def test_retraining_has_secret_noise_if_the_run_had(seed, is_secret, tmp_path):
+    aggregation = hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0)
+    hs.simulate(hs.Plan(hs.FedAvg(rounds=1), LEARNER, aggregation), DATA, folder=tmp_path / "run", seed=seed)
+
+    retrained = unlearn_party(tmp_path / "run", "client-2", DATA, out=tmp_path / "without").run
+
+    assert retrained.provenance.has_secret_noise == is_secret
+
+
 def test_party_test_rows_leave_central_test_set() -> None:
     rows = np.arange(60.0)
     data = hs.data.arrays(rows[:, None], rows).partition(hs.data.IID(), parties=5, seed=0)

@@ -42,6 +42,7 @@ from hansa.monitoring.run_folder import add_ancestors, holds_run, retained_check
 from hansa.plan import Plan
 from hansa.simulation.engine.network import Devices, FaultPlan
 from hansa.simulation.inputs import align_to_earlier, list_input_files, read_earlier_run, resolve_inputs
+from hansa.simulation.noise_key import draw_key
 from hansa.simulation.parties import Earlier, assign_for_plan, resolve_for_data
 from hansa.simulation.plan_data import is_plan_data, load_data, read_shared_examples
 from hansa.simulation.recording.build import Determinants, find_mismatches, has_other_size
@@ -218,6 +219,10 @@ def unlearn_party(
     for name in removed:
         retained = WithoutParty(retained, name)
 
+    # The plan now states the old run's seed, from which the noise must not follow if it was secret then.
+    if old_run.table("settings").get("has_secret_noise"):
+        plan = replace(plan, noise_key=draw_key())
+
     run = try_simulate(plan, retained, inputs=starts, settings=settings, folder=out, resume=bool(since), progress=False)
     if isinstance(run.error, QuorumNotReached):
         raise ConfigError(
@@ -252,9 +257,15 @@ def _read_plan(old_run: SavedRun, plan: Plan | None) -> Plan:
 
     try:
         # Relative paths refer to the original plan file, not to its copy in the run folder.
-        return plans.parse(old_run.plan, {}, str(old_run.folder / "plan.toml"), Path())[0]
+        stored = plans.parse(old_run.plan, {}, str(old_run.folder / "plan.toml"), Path())[0]
     except ConfigError as error:
         raise ConfigError(f"{error}. If the plan was built in Python, pass it: unlearn_party(..., plan=plan)") from None
+
+    # A stored plan names every stage. Only the default secure sum is emulated unasked, and retraining must be as fast.
+    was_emulated = "secure_sum_emulation" in old_run.table("settings")
+    if was_emulated and "emulate_secure_sums" not in old_run.manifest.simulation:
+        return replace(stored, has_default_aggregation=True)
+    return stored
 
 
 def _require_removable(party: str, data: FederatedData, recorded: Manifest) -> None:
@@ -315,7 +326,13 @@ def _restore_settings(recorded: Manifest, workers: int) -> Simulation:
         raise ConfigError(f"the run's {manifest_file.FILE} is damaged: {path}: {message}")
 
     devices = schema.read(Devices, _restore_infinity(recorded.simulation.get("devices", {})), "devices", reject)
-    return Simulation(workers=workers, devices=devices, server=sources["server"], public=sources["public"])
+    return Simulation(
+        workers=workers,
+        devices=devices,
+        server=sources["server"],
+        public=sources["public"],
+        emulate_secure_sums=recorded.simulation.get("emulate_secure_sums"),
+    )
 
 
 def _restore_infinity(value: Any) -> Any:
