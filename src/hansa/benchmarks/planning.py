@@ -47,6 +47,7 @@ _BUDGET_AND_MODEL: Final = (
 
 _WITHOUT_EFFECT: Final = (
     "protocol.name",
+    "protocol.quorum",
     "protocol.evaluation.every",
     "protocol.evaluation.parties",
     "protocol.evaluation.parties_every",
@@ -56,7 +57,7 @@ _WITHOUT_EFFECT: Final = (
     "learner.evaluation_batch_size",
     "learner.metrics",
 )
-"""The settings that change the trained model by rounding at most."""
+"""The settings that change the trained model by rounding at most. A benchmark has no dropouts, so the quorum is among them."""
 
 
 @dataclass(frozen=True)
@@ -142,6 +143,12 @@ def _build_named_plan(benchmark: Benchmark, protocol_name: str, changes: Mapping
         "learner": {"name": "torch", **copy.deepcopy(dict(benchmark.learner))},
         "preparation": dict(_AS_PUBLISHED),
     }
+
+    # The sources use the plain mean. A privacy budget chooses stages of its own.
+    has_budget = any(path.partition(".")[0].strip() == "privacy" for path in changes)
+    if not has_budget:
+        tables["aggregation"] = [{"name": "mean"}]
+
     overrides = []
     for path, value in {**benchmark.methods.get(name, Method()).settings, **changes}.items():
         is_inapplicable = (
