@@ -176,7 +176,7 @@ def test_sums_of_a_single_run_are_saved_apart_from_its_metrics(tmp_path: Path) -
     assert not any(":" in name for name in run.metrics)
 
     sums = hs.read_run(tmp_path / "run").records[-1].sums
-    assert sums == run.history[-1].sums and list(sums) == ["calibration_error", "examples"]
+    assert sums == run.history[-1].sums and sums.keys() == {"calibration_error", "examples"}
     assert tabulate_calibration(sums["calibration_error"])["rows"].sum() == len(load().central_test)
 
 

@@ -36,7 +36,7 @@ def test_share_round_trips_and_resolves_to_the_plan_with_its_number(written, par
     plan, _ = parse(TEXT.format(written), {})
     assert parse(plan.to_toml(), {})[0] == copy.deepcopy(plan) == plan
     assert plan.digest != make_plan(int(plan.protocol.cohort)).digest
-    assert plan.for_parties(parties).digest == make_plan(cohort).digest
+    assert plan.for_parties(parties).digest == make_plan(cohort).for_parties(parties).digest
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,7 @@ def test_submission_invites_exactly_the_nodes_that_it_counted(placement, clients
 
     source = resolve_for_nodes(source, nodes, print)
     assert (source.deployment.parties, source.deployment.min_parties) == (tuple(clients), minimum)
-    assert describe(source.text).summary.digest == make_plan(len(clients)).digest
+    assert describe(source.text).summary.digest == make_plan(len(clients)).for_parties(len(clients)).digest
 
 
 def test_explaining_a_share_without_data_names_the_remedy():

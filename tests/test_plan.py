@@ -140,10 +140,14 @@ def test_digest_covers_every_setting() -> None:
 def test_defaults_may_be_explicit_or_omitted() -> None:
     explicit = VALID_PLAN.replace('name = "fedavg"', 'name = "fedavg"\nquorum = 0.66\nover_selection = 1.0\nstop = {}')
     assert parse(explicit, {})[0].digest == parse(VALID_PLAN, {})[0].digest
-    assert (
-        parse(VALID_PLAN, {})[0].digest
-        == parse(VALID_PLAN.replace('[[aggregation]]\nname = "mean"\n', ""), {})[0].digest
+
+    default_stages = (
+        'name = "clip"\nclip_norm = 1e12\nreports_clipping = false\n'
+        '[[aggregation]]\nname = "secure_sum"\nweights = "examples"\n'
     )
+    stated, _ = parse(VALID_PLAN.replace('name = "mean"\n', default_stages), {})
+    omitted, _ = parse(VALID_PLAN.replace('[[aggregation]]\nname = "mean"\n', ""), {})
+    assert stated.digest == omitted.digest
 
 
 VALID_PLAN = """name = "sound"

@@ -407,7 +407,7 @@ def test_run_continues_with_byzantine_client() -> None:
                     return honest
 
     protocol = hs.FedAvg(rounds=3, cohort=4, quorum=0.5, evaluation=hs.Evaluation(every=0, parties=0))
-    run = try_simulate(hs.Plan(protocol, ByzantineLearner()), regression([9, 5, 6, 10]))
+    run = try_simulate(hs.Plan(protocol, ByzantineLearner(), hs.mean()), regression([9, 5, 6, 10]))
     assert run.error is None and run.params is not None and np.isfinite(run.params.flat).all()
     notes = [report.note for report in run.history[1:]]
     assert all("client-1: " in note and "client-2: a weight" in note for note in notes)

@@ -12,7 +12,7 @@ from hansa import client
 from hansa.artifacts import adapter_folder
 from hansa.client.description import Description
 from hansa.core.params import Params
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, HansaError
 from tests.artifacts.adapters import assert_same_adapter
 from tests.learners.script.in_thread import simulate_script
 
@@ -185,14 +185,9 @@ def test_trained_layer_outside_the_adapter_is_not_dropped(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("alpha", "count"), [(24, 0), (8, 1)])
-def test_script_that_scales_its_adapter_otherwise_is_reported(tmp_path, monkeypatch, alpha, count):
-    warnings = []
-    monkeypatch.setattr(
-        "hansa.learners.script.learner._log.warning", lambda text, *values: warnings.append(text % values)
-    )
-    simulate_script(lambda _: train_in_loop(adapt(lora_alpha=alpha)), ROUNDS, adapt, tmp_path).raise_if_failed()
-    assert sum("lora_alpha" in warning for warning in warnings) == count
+def test_script_that_scales_its_adapter_otherwise_fails(tmp_path):
+    with pytest.raises(HansaError, match="another lora_alpha"):
+        simulate_script(lambda _: train_in_loop(adapt(lora_alpha=8)), ROUNDS, adapt, tmp_path).raise_if_failed()
 
 
 def make_params(adapters, buffers=()):

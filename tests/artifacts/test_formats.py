@@ -13,7 +13,7 @@ from hansa.artifacts import formats, party_states
 from hansa.core.file_format import HEADER_SIZE, MAGIC, FileFormat
 from hansa.data import memory_mapped
 from hansa.errors import ConfigError, DataError
-from hansa.horizontal.engine.round import RoundState
+from hansa.horizontal import PartyState, RoundState
 
 MARKED = {
     "status.json": formats.RUN,
@@ -65,7 +65,7 @@ def open_all(folder):
     run = hs.read_run(folder)
     assert run.params.size
     assert run.features["shape"] == [2]
-    party_states.read(folder, [RoundState])
+    party_states.read(folder, [PartyState, RoundState])
     hs.simulate(PLAN, DATA, folder=folder, resume=True).raise_if_failed()
 
 

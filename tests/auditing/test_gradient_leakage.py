@@ -87,7 +87,7 @@ def test_attacks_succeed_in_the_clear_and_fail_with_noise_or_secure_sum() -> Non
 def test_attacker_decodes_compressed_updates(codec: Any) -> None:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3), LeastSquares(), codec | hs.mean())
     data = regression((4, 5, 6), features=40)
-    plain = hs.simulate(hs.Plan(plan.protocol, plan.learner), data, record=("server",))
+    plain = hs.simulate(hs.Plan(plan.protocol, plan.learner, hs.mean()), data, record=("server",))
     coded = hs.simulate(plan, data, record=("server",))
     first = next(j.saved for j in plain.journals["server"] if isinstance(j.saved, RoundState))
     true, observed = (

@@ -80,10 +80,13 @@ PLANS = [
         **tables("fleet", None, {"population": "phones", "rounds": 8, "cohort": 200}),
         "learner": {"name": "torch", "model": "torch.nn:Identity"},
     },
-    tables("boosting", "boosted_trees", target="days", preparation={"event": "died"}, **SECURE),
+    tables(
+        "boosting", "boosted_trees", {"propose_trees": False}, target="days", preparation={"event": "died"}, **SECURE
+    ),
     tables("fleet_statistics", None, {"population": "phones", "cohort": 200, "means": {"age": [0.0, 99.0]}}),
     tables("choco", "softmax", {"codec": {"name": "top_k", "fraction": 0.5}, "gamma": 0.5}, **TABLE),
     tables("one_shot", "softmax", **TABLE),
+    tables("hierarchical", "softmax", {"edges": {"north": ["a", "b", "c"], "south": ["d", "e", "f"]}}),
     tables("fedavg", "softmax"),
     {**tables("fedavg"), "learner": {"name": "torch", "model": "torch.nn:Identity"}},
     *(tables(protocol, **others) for protocol in ("secureboost", "mpc_regression") for others in ({}, NUMERIC_GUEST)),
@@ -249,7 +252,7 @@ def test_subclass_of_another_package_works_without_a_record():
 def test_hub_sees_a_stated_setting_that_it_would_otherwise_adapt(setting):
     default = get_default(hs.FedAvg.__dataclass_fields__[setting])
     texts = [
-        read_source(hs.Plan(hs.FedAvg(**stated), hs.learners.Softmax()), [], print).text
+        read_source(hs.Plan(hs.FedAvg(cohort=10, **stated), hs.learners.Softmax()), [], print).text
         for stated in ({}, {setting: default})
     ]
     assert [tomllib.loads(text)["protocol"].get(setting) for text in texts] == [None, default]

@@ -76,7 +76,7 @@ def test_calls_per_step_of_parties_with_different_sizes():
 @pytest.mark.parametrize("query_type", [Statistics, Correlation])
 def test_calls_per_party_of_a_query_on_forty_columns(query_type):
     names = tuple(f"x{column}" for column in range(40))
-    plan = hs.Plan(Analysis(query=query_type(names)))
+    plan = hs.Plan(Analysis(query=query_type(names)), aggregation=hs.mean())
 
     def prepare(parties):
         x = np.random.default_rng(0).normal(size=(50 * parties, 40))

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hansa import Plan, simulate
+from hansa import Plan
 from hansa.aggregation import mean
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
@@ -42,6 +42,7 @@ from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 from hansa.learners.optimizers import SGD
 from hansa.simulation import Run
 from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, NetworkPartition
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import (
     Effect,
     Intercepted,
@@ -76,7 +77,7 @@ def d_psgd(**more: Any) -> DecentralizedSGD:
 
 
 def run(protocol: Protocol, data: SmallData, learner: Any = LEARNER, **settings: Any) -> Run:
-    return simulate(Plan(protocol, learner), data, **settings)
+    return try_simulate(Plan(protocol, learner), data, **settings)
 
 
 def run_with_timeline(protocol: Protocol, data: SmallData, **settings: Any) -> tuple[Run, list[Effect]]:

@@ -204,7 +204,7 @@ def test_logit_noise_matches_accounting() -> None:
 
 
 def test_fedmd_sends_no_model_and_declares_its_logits() -> None:
-    plan = hs.Plan(FedMD(rounds=2, synthetic_examples=7, distillation=DISTILLATION), SMALL)
+    plan = hs.Plan(FedMD(rounds=2, synthetic_examples=7, distillation=DISTILLATION), SMALL, hs.mean())
     received: dict[str, set[type[Message]]] = {
         "server": {SiteMoments, Contribution, SiteEvaluation},
         "client": {MomentsTask, Lesson},

@@ -86,7 +86,7 @@ def test_malformed_features_are_rejected_by_party(field: str, value: Array, erro
         is_target = isinstance(message, Features) and sender == "client-1"
         return replace(message, **{field: Tensor(value)}) if is_target else message
 
-    config = plan(rounds=1)
+    config = plan(rounds=1, quorum=0.5)
     run = try_simulate(hs.Plan(tampered(config.protocol, corrupt), config.learner), DATA, progress=False)
     assert run.metrics["contributors"] == 3
     assert "client-1: " in run.history[-1].note and error_text in run.history[-1].note

@@ -37,7 +37,7 @@ def test_card_contains_run_metadata(tmp_path: Path) -> None:
     run = hs.simulate(plan, data, folder=tmp_path / "run").raise_if_failed()
     card = model_card(hs.read_run(tmp_path / "run"), license="CC-BY-4.0")
     digest = hashlib.sha256((tmp_path / "run" / "model.safetensors").read_bytes()).hexdigest()
-    assert plan.digest in card and digest in card and "among 3 sites" in card and "CC-BY-4.0" in card
+    assert run.plan.digest in card and digest in card and "among 3 sites" in card and "CC-BY-4.0" in card
     assert f"{run.metrics['test_accuracy']:.1%}" in card and "simulated" in card
     assert not re.search(r"(?<!\\)\]\(|[^\\]://", card) and "<script>" not in card and "\n# top" not in card
     assert "not stated" in model_card(hs.read_run(tmp_path / "run")).lower()

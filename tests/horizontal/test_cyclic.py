@@ -175,7 +175,7 @@ def test_run_continues_at_exactly_the_quorum(data: SmallData) -> None:
 
 def test_failing_client_withdraws_without_timeout(data: SmallData) -> None:
     broken = SmallData([*data.arrays, (np.zeros((0, 3)), np.zeros(0))])
-    outcome = run(Cyclic(**settings()), broken)
+    outcome = run(Cyclic(**settings(quorum=0.5)), broken)
     assert outcome.error is None
     assert outcome.time == 0.0
     assert {failure.party for failure in outcome.failures} == {"client-5"}
@@ -220,7 +220,7 @@ def test_missed_turns_survive_server_restart(data: SmallData) -> None:
 
 def test_checkpoint_round_trips_through_the_codec(data: SmallData) -> None:
     dropouts = (Crash("client-3", at=0.0),)
-    outcome = run(Cyclic(**settings(rounds=4)), data, faults=FaultPlan(delay=(0.1, 0.2), crashes=dropouts))
+    outcome = run(Cyclic(**settings(rounds=4, quorum=0.5)), data, faults=FaultPlan(delay=(0.1, 0.2), crashes=dropouts))
     state = outcome.states["server"]
     assert isinstance(state, CycleState)
     assert set(state.missed) == {"client-3"}

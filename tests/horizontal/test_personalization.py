@@ -276,7 +276,10 @@ def test_apfl_learns_mixing_weight_by_gradient_descent() -> None:
 
 
 def test_ifca_with_one_model_is_fedavg() -> None:
-    outcome, plain = run(hs.IFCA(clusters=1, **SETTINGS)), run(hs.FedAvg(**SETTINGS))
+    outcome, plain = (
+        hs.simulate(hs.Plan(protocol, MLP, hs.mean()), DATA, seed=SEED)
+        for protocol in (hs.IFCA(clusters=1, **SETTINGS), hs.FedAvg(**SETTINGS))
+    )
     np.testing.assert_allclose(outcome.params.flat, plain.params.flat, rtol=1e-13)
 
 

@@ -319,11 +319,12 @@ def test_statement_says_what_differences_reveal():
 @pytest.mark.parametrize(
     ("aggregation", "policy", "refused"),
     [
-        (hs.mean(), {}, ["min_parties"]),
+        (hs.mean(), {"allow_open_sums": True}, ["min_parties"]),
         (hs.mean(), {"min_parties": 1}, []),
-        (hs.clip(1.0) | hs.secure_sum(), {}, []),
-        (hs.clip(1.0) | hs.secure_sum(), {"min_parties": 4}, ["min_parties"]),
-        (hs.clip(1.0) | hs.secure_sum(), {"max_rounds": 9}, ["max_rounds"]),
+        (hs.clip(1.0) | hs.secure_sum(), {}, ["allow_open_sums"]),
+        (hs.clip(1.0) | hs.secure_sum(), {"allow_open_sums": True}, []),
+        (hs.clip(1.0) | hs.secure_sum(), {"allow_open_sums": True, "min_parties": 4}, ["min_parties"]),
+        (hs.clip(1.0) | hs.secure_sum(), {"allow_open_sums": True, "max_rounds": 9}, ["max_rounds"]),
     ],
 )
 def test_policy_judges_the_coalitions(aggregation, policy, refused):

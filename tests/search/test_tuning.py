@@ -129,7 +129,7 @@ delta = 1e-5
 def test_interrupted_trial_is_charged_full_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = write_plan(tmp_path, 5, "epsilon = 6.5", BUDGET)
     with monkeypatch.context() as patched:
-        patched.setattr("hansa.search.trial_runner.simulate", Mock(side_effect=KeyboardInterrupt))
+        patched.setattr("hansa.search.trial_runner.try_simulate", Mock(side_effect=KeyboardInterrupt))
         for _ in range(2):
             with pytest.raises(KeyboardInterrupt):
                 tune(file, tmp_path / "out")
@@ -213,7 +213,7 @@ def test_tune_command_exit_code_without_result(
         (KeyboardInterrupt(), 130, f"resume with: hansa {' '.join(arguments)}"),
         ([Mock(status="failed", metrics={}, cause="the quorum was missed")], 1, "the quorum was missed"),
     ):
-        monkeypatch.setattr("hansa.search.trial_runner.simulate", Mock(side_effect=outcome))
+        monkeypatch.setattr("hansa.search.trial_runner.try_simulate", Mock(side_effect=outcome))
         with pytest.raises(SystemExit) as exit_info:
             main(arguments)
         assert exit_info.value.code == code and message in capsys.readouterr().err

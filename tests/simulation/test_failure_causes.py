@@ -40,7 +40,7 @@ CAUSES: dict[str, tuple[dict[str, Any], dict[str, Any], str]] = {
     ),
     "a diverging loss": ({"model": make_mlp, "optimizer": hs.SGD(1e20), "epochs": 2}, {}, "lower the learning rate"),
     "an output without a gradient": ({"model": lambda: Detached(4, 2)}, {}, r"remove detach\(\) and no_grad\(\)"),
-    "lost messages": ({}, {"faults": FaultPlan(drop=1.0)}, "none of the 4 invited parties sent .*raise the deadline"),
+    "lost messages": ({}, {"faults": FaultPlan(drop=1.0)}, "0 of 4 invited parties contributed.*raise the deadline"),
 }
 
 

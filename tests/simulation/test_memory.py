@@ -67,10 +67,10 @@ def no_gc() -> Iterator[None]:
     gc.enable()
 
 
-def run(learner: Any, **settings: Any) -> hs.Run:
+def run(learner: Any, *aggregation: Any, **settings: Any) -> hs.Run:
     data = hs.data.arrays(np.zeros((60, 2), np.float32), np.zeros(60, np.int64)).partition(hs.data.IID(), parties=30)
     protocol = hs.FedAvg(rounds=5, cohort=30, evaluation=hs.Evaluation(every=0, parties=0))
-    return hs.simulate(hs.Plan(protocol, learner), data, **settings).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol, learner, *aggregation), data, **settings).raise_if_failed()
 
 
 @pytest.mark.usefixtures("no_gc")
@@ -82,8 +82,12 @@ def test_models_of_earlier_rounds_are_freed() -> None:
 
 
 @pytest.mark.usefixtures("no_gc")
-def test_only_one_batch_of_updates_is_alive() -> None:
+@pytest.mark.parametrize("aggregation", [(), (hs.mean(),)], ids=["default", "mean"])
+def test_only_one_batch_of_updates_is_alive(aggregation: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The emulated secure sum keeps the updates of a small round until its end.
+    monkeypatch.setattr("hansa.aggregation.secure.plaintext_sum._MAX_WAITING_VALUES", 0)
+
     learner = CountingLearner(7)
-    run(learner)
+    run(learner, *aggregation)
     assert len(learner.batches) == 5 * 5
     assert learner.peak["batches"] <= 2

@@ -13,6 +13,7 @@ from torch import nn
 
 import hansa as hs
 from hansa.errors import ConfigError, RunError
+from hansa.simulation.simulate import try_simulate
 from tests.deployment.federation import iris
 
 
@@ -98,6 +99,6 @@ def test_model_is_arrays_by_name_and_failed_run_has_none() -> None:
     model = result.model()
     scores = iris().central_test.x @ model["weight"].T + model["bias"]
     assert accuracy(scores.argmax(axis=1)) == pytest.approx(result.metrics["test_accuracy"])
-    failed = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=4), hs.learners.Softmax(optimizer=hs.SGD(1e300))), iris())
+    failed = try_simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=4), hs.learners.Softmax(optimizer=hs.SGD(1e300))), iris())
     with pytest.raises(RunError, match="ended without a model"):
         failed.model()

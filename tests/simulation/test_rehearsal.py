@@ -147,10 +147,9 @@ def test_levels_are_named_by_the_given_threshold(tmp_path):
 
 
 def test_quorum_that_the_hub_raises_is_no_obstacle(tmp_path):
-    tables = make_tables()
-    del tables["west"]
-    plan = hs.Plan(hs.Ditto(rounds=1, cohort=2), Softmax(), target="died")  # its default quorum is a half
-    run = hs.simulate(plan, hs.data.load(tables), node=write_node(tmp_path))
+    # Its default quorum is half of a sampled cohort. A secure sum would wait for both sites by itself.
+    plan = hs.Plan(hs.Ditto(rounds=1, cohort=2), Softmax(), hs.mean(), target="died")
+    run = hs.simulate(plan, hs.data.load(make_tables()), node=write_node(tmp_path, "allow_open_sums = true"))
 
     assert "admit" in run.rehearsal[0] and find_line(run, "hub", "quorum")
 

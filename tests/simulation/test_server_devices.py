@@ -44,7 +44,8 @@ def test_with_the_remedy_a_round_takes_the_clients_training_time():
 
 
 def test_one_link_for_all_parties_gives_no_warning():
-    run = simulate(FEDAVG, Devices(kinds=((1.0, Device(latency=0.5)),)))
+    plan = hs.Plan(FEDAVG, LeastSquares(epochs=1), hs.mean())
+    run = hs.simulate(plan, DATA, devices=Devices(kinds=((1.0, Device(latency=0.5)),)))
 
-    # A message is delayed at both of its ends, and a round has an invitation and a reply.
+    # A message is delayed at both of its ends, and a round of the plain mean has an invitation and a reply.
     assert run.history[1].time == pytest.approx(4 * 0.5)

@@ -35,7 +35,7 @@ DECLARED: Mapping[str, set[type[Message]]] = {
 
 
 def make_plan(learner: Any = None, **settings: Any) -> hs.Plan:
-    return hs.Plan(hs.FedAvg(**{"rounds": 2, "cohort": 4, "deadline": 10.0, **settings}), learner or HONEST)
+    return hs.Plan(hs.FedAvg(**{"rounds": 2, "cohort": 4, "deadline": 10.0, **settings}), learner or HONEST, hs.mean())
 
 
 def assert_quorum(run: hs.Run) -> None:

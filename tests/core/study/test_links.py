@@ -17,7 +17,8 @@ WINDOW = {"table": "labs", "time": "taken", "around": "seen", "window": [-3, 2]}
 
 
 def load(main, labs):
-    return hs.data.load(pd.DataFrame(main), person="id", tables={"labs": pd.DataFrame(labs)}).raw.get_table()
+    linked = {"source": pd.DataFrame(labs), "options": {"missing": "keep"}}
+    return hs.data.load(pd.DataFrame(main), person="id", tables={"labs": linked}).raw.get_table()
 
 
 def derive(main, labs, **variables):
@@ -93,15 +94,14 @@ def test_an_index_date_anchors_later_variables():
 
 
 def test_variables_of_a_table_without_rows_fit_any_type():
-    with pytest.warns(UserWarning, match="has no rows"):
-        derived = derive(
-            {"id": [1], "seen": ["1970-01-11"]},
-            {"id": [], "taken": [], "test": []},
-            day={**WINDOW, "take": "first", "where": "test = 'hb'"},
-            test={**WINDOW, "take": "last", "value": "test", "around": "day"},
-            until="DAY(COALESCE(day, seen))",
-            label="COALESCE(test, 'untested')",
-        )
+    derived = derive(
+        {"id": [1], "seen": ["1970-01-11"]},
+        {"id": [], "taken": [], "test": []},
+        day={**WINDOW, "take": "first", "where": "test = 'hb'"},
+        test={**WINDOW, "take": "last", "value": "test", "around": "day"},
+        until="DAY(COALESCE(day, seen))",
+        label="COALESCE(test, 'untested')",
+    )
     assert derived == {"day": [None], "test": [None], "until": [11], "label": ["untested"]}
 
 

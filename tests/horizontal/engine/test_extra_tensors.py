@@ -133,7 +133,7 @@ def test_client_that_withdrew_receives_the_model_again() -> None:
             raise ValueError("the disk is full")
         return summarize(local, model, update)
 
-    run = hs.simulate(make_plan(rounds=4, sends_model=False, compute=fail_once), DATA).raise_if_failed()
+    run = hs.simulate(make_plan(rounds=4, sends_model=False, compute=fail_once, quorum=0.8), DATA).raise_if_failed()
     invitations = [entry.kind for entry in run.log.entries if entry.to == first]
     assert invitations == ["TrainTask", "ChangeTask", "TrainTask", "ChangeTask", "EvaluateTask"]
     assert_reduces(run, list(range(len(SIZES))))
@@ -173,7 +173,7 @@ def test_invalid_extra_excludes_its_sender_from_every_sum(
         return replaced(message, extras=message.extras | forged) if message.weight == SIZES[0] else message
 
     monkeypatch.setattr("hansa.aggregation.contributions._make_contribution_with_extras", corrupt_first_party)
-    run = hs.simulate(make_plan(), DATA).raise_if_failed()
+    run = hs.simulate(make_plan(quorum=0.8), DATA).raise_if_failed()
     assert reason in run.history[1].note
     assert_reduces(run, [1, 2, 3, 4])
 
@@ -195,7 +195,7 @@ def test_secure_sum_rejects_an_extra_beyond_its_clip_norm(monkeypatch: pytest.Mo
 )
 def test_client_withdraws_if_its_extras_are_not_as_declared(tensors: Slots, problem: str) -> None:
     plan = make_plan(extras={"count": EXTRAS["count"]}, compute=lambda *_: tensors)
-    assert problem in hs.simulate(plan, DATA).failures[0].traceback
+    assert problem in try_simulate(plan, DATA).failures[0].traceback
 
 
 def with_codec(codec: Any) -> dict[str, Any]:

@@ -68,7 +68,7 @@ def test_tiny_site_and_sites_with_few_events_contribute(simulate):
 
 def test_average_precision_is_withheld_if_scores_were_merged(simulate):
     data = make_data()
-    run, _ = simulate(hs.Plan(FEDAVG, RANKING), data)
+    run, _ = simulate(hs.Plan(FEDAVG, RANKING, hs.mean()), data)
 
     assert run.metrics["party_roc_auc"] == pytest.approx(compute_auc(run, data), abs=0.01)
     assert "party_average_precision" not in run.metrics

@@ -65,7 +65,7 @@ def test_without_over_selection_stragglers_are_waited_for(data: SmallData) -> No
 
 
 def test_timeout_ends_round_with_partial_cohort(data: SmallData) -> None:
-    outcome = run(fedavg(rounds=2, cohort=8, deadline=3.0), data, devices=stragglers(8, {0, 6}))
+    outcome = run(fedavg(rounds=2, cohort=8, deadline=3.0, quorum=0.5), data, devices=stragglers(8, {0, 6}))
     assert outcome.error is None
     assert values(outcome, "contributors") == [6.0, 6.0]
     assert outcome.time == pytest.approx(6.0)
@@ -154,7 +154,7 @@ class ByzantineLearner:
 )
 def test_invalid_update_is_dropped_and_its_sender_named(data: SmallData, delta: Any, weight: float, word: str) -> None:
     byzantine = ByzantineLearner(Update(Tensor(delta), weight, {"loss": 0.0, "steps": 1.0}))
-    outcome = run(fedavg(cohort=8, rounds=1), data, learner=byzantine)
+    outcome = run(fedavg(cohort=8, rounds=1, quorum=0.5), data, learner=byzantine)
     assert values(outcome, "contributors") == [7.0]
     assert outcome.history[-1].note.startswith("client-0: ")
     assert word in outcome.history[-1].note

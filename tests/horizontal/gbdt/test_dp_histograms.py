@@ -156,11 +156,10 @@ def test_settings_without_dp_guarantee_are_rejected() -> None:
         ({"ranges": RANGE, "bagging": True}, {}, "remove bagging"),
         ({"ranges": RANGE, "evaluation": hs.Evaluation(held_out_clients=1)}, {}, "evaluation.held_out_clients"),
         ({"ranges": RANGE, "record_level_dp": None}, {}, "remove ranges"),
-        (
-            {"ranges": RANGE, "record_level_dp": RecordLevelDP(100.0)},
-            {},
-            "the server would see each party's histograms",
-        ),
     ):
         with pytest.raises((ConfigError, PlanError), match=pattern):
             hs.Plan(FederatedGBDT(**{"rounds": 1, "record_level_dp": NOISE, **settings}), BoostedTrees(**learner))  # type: ignore[arg-type]
+
+    weak_noise = FederatedGBDT(rounds=1, record_level_dp=RecordLevelDP(100.0), ranges=RANGE)
+    with pytest.raises(ConfigError, match="the server would see each party's histograms"):
+        hs.Plan(weak_noise, BoostedTrees(), hs.mean())

@@ -318,14 +318,21 @@ def test_model_of_one_site_alone_begins_with_the_additive_model_too():
         ("", "", True),
         ("propose_trees = false", "", False),
         ("bagging = true", "", False),
-        ("", 'loss = "absolute_error"', False),
-        ("", "num_parallel_tree = 5\nsubsample = 0.5", False),
     ],
 )
 def test_trees_are_proposed_by_default(tmp_path, protocol, learner, expected):
     write_sites(tmp_path)
     plan = load_plan(tmp_path, "target=price", learner, protocol)
     assert plan.protocol.propose_trees is expected
+
+
+@pytest.mark.parametrize("learner", ['loss = "absolute_error"', "num_parallel_tree = 5\nsubsample = 0.5"])
+def test_trees_that_cannot_be_proposed_need_a_stated_choice(tmp_path, learner):
+    write_sites(tmp_path)
+    with pytest.raises(ConfigError, match="set propose_trees = false"):
+        load_plan(tmp_path, "target=price", learner)
+
+    assert not load_plan(tmp_path, "target=price", learner, "propose_trees = false").protocol.propose_trees
 
 
 @pytest.mark.slow

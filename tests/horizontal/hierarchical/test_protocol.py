@@ -70,7 +70,7 @@ def test_matches_hierfavg_with_unequal_regions() -> None:
 
 @pytest.mark.parametrize("edge_rounds", [1, 3])
 def test_single_edge_matches_fedavg(edge_rounds: int) -> None:
-    flat = hs.simulate(hs.Plan(hs.FedAvg(rounds=ROUNDS * edge_rounds, cohort=6), LEARNER), DATA).raise_if_failed()
+    flat = hs.simulate(hs.Plan(hs.FedAvg(rounds=ROUNDS * edge_rounds, cohort=6), LEARNER, hs.mean()), DATA)
     laws.equals_oracle(plan(edges=1, cohort=6, edge_rounds=edge_rounds), DATA, flat.results["server"].flat, atol=1e-13)
 
 
@@ -96,7 +96,7 @@ def test_multi_level_hierarchy_matches_reference() -> None:
 
 
 def test_chain_of_edges_matches_fedavg() -> None:
-    flat = hs.simulate(hs.Plan(hs.FedAvg(rounds=2 * 2 * 3, cohort=6), LEARNER), DATA).raise_if_failed()
+    flat = hs.simulate(hs.Plan(hs.FedAvg(rounds=2 * 2 * 3, cohort=6), LEARNER, hs.mean()), DATA)
     chain = plan(rounds=2, edges=(1, 1, 1), cohort=6, edge_rounds=(2, 1, 3))
     laws.equals_oracle(chain, DATA, flat.results["server"].flat, atol=1e-13)
 
@@ -164,7 +164,7 @@ def test_record_counts_unreachable_clients() -> None:
 
 def test_failed_edge_loses_only_its_region() -> None:
     faults = FaultPlan(delay=(0.1, 0.1), crashes=(Crash("edge-2", 0.05),))
-    run = try_simulate(plan(edges=3, cohort=2, edge_rounds=2), DATA, faults=faults)
+    run = try_simulate(plan(edges=3, cohort=2, edge_rounds=2, edge_quorum=0.5), DATA, faults=faults)
     assert run.error is None
     np.testing.assert_allclose(run.results["server"].flat, oracle([[0, 1], [4, 5]], 2), rtol=0, atol=TOLERANCE)
     assert "edge-2: no answer in time" in run.history[1].note
@@ -172,11 +172,11 @@ def test_failed_edge_loses_only_its_region() -> None:
 
 def test_edge_without_quorum_withdraws_instead_of_sending_zero() -> None:
     faults = FaultPlan(partitions=(NetworkPartition(("client-2",), 0.0, 1e9),))
-    run = try_simulate(plan(edges=3, cohort=2), DATA, faults=faults)
+    run = try_simulate(plan(edges=3, cohort=2, edge_quorum=0.5), DATA, faults=faults)
     assert run.error is None
     np.testing.assert_allclose(run.results["server"].flat, oracle([[0, 1], [4, 5]], 1), rtol=0, atol=TOLERANCE)
     assert "edge-2: QuorumNotReached" in run.history[1].note
-    strict = try_simulate(plan(edges=3, cohort=2, edge_quorum=1.0), DATA, faults=faults)
+    strict = try_simulate(plan(edges=3, cohort=2), DATA, faults=faults)
     assert isinstance(strict.error, QuorumNotReached)
 
 

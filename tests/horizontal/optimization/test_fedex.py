@@ -32,6 +32,7 @@ def test_equivalent_settings_match_fedavg_on_the_training_split() -> None:
     np.testing.assert_allclose(model(searched), model(plain), atol=1e-6)
 
 
+@pytest.mark.filterwarnings("ignore:(overflow|invalid value) encountered:RuntimeWarning")
 @pytest.mark.parametrize("way", [{}, {"policy_learning_rate": 0.0, "halve_every": 3}])
 def test_finds_good_setting_among_divergent_ones(way: dict[str, Any]) -> None:
     rates = (1e-6, 1.0, 1e3, 1e200)
