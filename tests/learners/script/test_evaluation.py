@@ -67,6 +67,17 @@ def test_best_model_is_the_one_that_was_scored(tmp_path, stop, peak, last_round)
     assert run.history[-1].round == last_round
 
 
+@pytest.mark.parametrize("metric", ["train_dice", "received_dice"])
+def test_stopping_on_a_metric_that_the_default_secure_sum_lacks_is_rejected(tmp_path, metric):
+    def script(party):
+        while client.is_running():
+            client.send(client.FLModel(params=client.receive().tensors, metrics={"dice": 0.5}))
+
+    protocol = hs.FedAvg(rounds=3, stop=hs.EarlyStopping(metric, patience=1))
+    run = simulate_script(script, protocol, zero, tmp_path, parties="ab")
+    assert f"a secure sum does not carry '{metric}'" in run.cause and not run.history
+
+
 @pytest.mark.parametrize("parties_every", [0, 1])
 def test_best_model_follows_validation_or_evaluate(tmp_path, parties_every):
     def script(party):

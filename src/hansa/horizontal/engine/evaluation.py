@@ -264,6 +264,15 @@ def check_stop(
     rule.check(reported, own_metrics(learner), reason)
 
 
+def _check_stop_in_secure_sum(rule: EarlyStopping) -> None:
+    """Reject an early stopping rule whose metric would travel with the updates, because a secure sum carries only the loss."""
+    if rule.ends and get_split(rule.metric) in ("train", "received") and rule.metric != "train_loss":
+        raise ConfigError(
+            f"EarlyStopping: a secure sum does not carry '{rule.metric}', so the run would never stop; watch a party_"
+            " metric with evaluation.parties_every = 1, or state the aggregation 'mean', which shows the server each update"
+        )
+
+
 def make_best_model_getter(settings: MonitorSettings, learner: Learner) -> Callable[[Any, Examples], Params | None]:
     """Return the function with which a runtime extracts the best model from a server's checkpoint."""
 
@@ -380,6 +389,8 @@ async def report(
         # Without a central test set, only the clients know the metric names.
         names = {strip_split(name, "test") for name in metrics} or {strip_split(rule.metric, "party")}
         check_stop(settings, learner, names, lambda: tested)
+        if aggregation is not None and aggregation.is_secure:
+            _check_stop_in_secure_sum(rule)
         best = rule.begun(metrics, metric_defs)
 
     has_updates = "train_loss" in metrics or has_split(metrics, "received")
