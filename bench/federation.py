@@ -291,6 +291,7 @@ class Federation:
             f'name = "bench"\nseed = 1\n[protocol]\nname = "fedavg"\nrounds = {rounds}\ncohort = {cohort}\n'
             "evaluation = { every = 0, parties = 0 }\n"
             f'[learner]\nname = "resting"\nparameters = {parameters}\n'
+            '[[aggregation]]\nname = "mean"\n'
         )
         names = tuple(f"node-{number}" for number in range(parties))
         return (await operator.ask(api.Submit(plan, data=DATA, seconds=60.0, parties=names), api.Submitted)).run

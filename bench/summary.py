@@ -70,7 +70,7 @@ ROWS: Final = {
         "XGBoost's federated mode, which sums in the open",
         "secure-trees-on-nodes",
     ),
-    "vertical/schemes": Row("SecureBoost under a new node's policy", "Hansa on the joined table", "vertical-fl"),
+    "vertical/schemes": Row("SecureBoost with Okamoto-Uchiyama", "Hansa on the joined table", "vertical-fl"),
     "peers/xgboost/transfer": Row(
         "SecureBoost with oblivious transfer, under a looser policy", "XGBoost on the joined table", _PEERS
     ),

@@ -26,7 +26,7 @@ def measure(size: Size) -> Figures:
     x = np.random.default_rng(0).normal(50, 9, size=(parties * ROWS, COLUMNS)).astype(np.float32)
     data = hs.data.arrays(x, np.zeros(len(x), int), features=names).partition(hs.data.IID(), parties=parties, test=0.0)
     ranges = (0.0,) * COLUMNS, (100.0,) * COLUMNS
-    plan = hs.Plan(Analysis(query=Statistics(names, *ranges)))
+    plan = hs.Plan(Analysis(query=Statistics(names, *ranges)), aggregation=hs.mean())
     answers = list[Answer]()
 
     def query() -> None:

@@ -42,6 +42,8 @@ rounds = {rounds}
 cohort = {nodes}
 [learner]
 name = "softmax"
+[[aggregation]]
+name = "mean"
 """
 
 

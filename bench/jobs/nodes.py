@@ -35,9 +35,17 @@ def add_latency(services: Services, server_port: int, round_trip: float) -> int:
 
 
 def start_nodes(
-    services: Services, files: Sequence[Path], round_trip: float = 0.0, *, options: Mapping[str, str] = {}
+    services: Services,
+    files: Sequence[Path],
+    round_trip: float = 0.0,
+    *,
+    options: Mapping[str, str] = {},
+    admitted: Sequence[str] = (),
 ) -> None:
-    """Start a hub, and for each file a node that is named after it; ``options`` has the end of each site's source."""
+    """Start a hub, and for each file a node that is named after it.
+
+    ``options`` has the end of each site's source, and ``admitted`` the policy's switches that each owner turns on.
+    """
     # All nodes enrol from one address, of which a hub accepts only ten in a minute.
     (services.folder / "hub").mkdir(mode=0o700)
     (services.folder / "hub" / "hub.toml").write_text("[limits]\nenrolments_per_minute = 1000\n", encoding="utf-8")
@@ -56,6 +64,8 @@ def start_nodes(
         settings = settings_file.read_text(encoding="utf-8")
         settings = settings.replace("\nsubmitters = []", '\nsubmitters = ["*"]')
         settings = settings.replace("\ndata = []", '\ndata = ["rows"]')
+        for switch in admitted:
+            settings = settings.replace("\n[policy]\n", f"\n[policy]\n{switch} = true\n")
         settings = f'hubs = ["127.0.0.1:{port}"]\n' + settings
         source = f"csv:{file}{options.get(site, '')}"
         settings += f'\n[data.rows]\nsource = "{source}"\n'

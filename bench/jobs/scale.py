@@ -68,7 +68,7 @@ def _run_job(sites: int, rows: int) -> _Cost:
         write_table(table, _SAMPLE_ROWS)
         plan_file = _write_plan(services)
         write_table(table, rows)
-        start_nodes(services, files)
+        start_nodes(services, files, admitted=["allow_exact_histograms"])
 
         machines = [services.get_pid(name) for name in ("hub", *(file.stem for file in files))]
         before = sum(map(_read_machine_time, machines))

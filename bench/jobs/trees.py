@@ -135,7 +135,7 @@ def _time_simulation(files: Sequence[Path], trees: int) -> _Timing:
 
 def _time_nodes(files: Sequence[Path], trees: int | None, round_trip: float = 0.0) -> _Timing:
     with open_services(_ENVIRONMENT) as services:
-        start_nodes(services, files, round_trip)
+        start_nodes(services, files, round_trip, admitted=["allow_exact_histograms"])
         train_on_nodes(services, _write_plan(files, 1))
 
         start = time.perf_counter()

@@ -1,7 +1,8 @@
 """jobs/scorecard and jobs/secureboost: the vertical starters on two new nodes, at two sizes and against earlier releases.
 
 A bank and a partner have the same customers, and each has every second feature of a table. The plans name no scheme, so
-the hub selects what the nodes allow. Times are wall times on the hub's clock, from the start of the approved run.
+the hub selects what the nodes allow, and their owners have admitted Okamoto-Uchiyama keys. Times are wall times on the hub's
+clock, from the start of the approved run.
 """
 
 from __future__ import annotations
@@ -133,7 +134,8 @@ def _run_jobs(release: Release, table: pd.DataFrame, target: str, plans: list[st
 
         # A node of 0.5.0 takes these options only from its owner.
         options = {"bank": f"?ids=customer&target={target}", "partner": "?ids=customer"}
-        start_nodes(services, [bank, partner], options=options)
+        admitted = ["allow_okamoto_uchiyama"] if release == CURRENT else []  # the earlier releases allow it by default
+        start_nodes(services, [bank, partner], options=options, admitted=admitted)
         return [_measure_plan(services, plan) for plan in plans]
 
 

@@ -56,7 +56,7 @@ def _compare(name: str, sites: dict[str, tuple[Array, Array]], size: Size, **set
     timer = BlockTimer(rounds=1, warm=1, between=time_plain_round)
     learner = hs.learners.Torch(model=make_model, optimizer=hs.SGD(_RATE), batch_size=_BATCH, **settings)
     protocol = hs.FedAvg(rounds=size.of(12, 2), evaluation=hs.Evaluation(parties=0))
-    plan = hs.Plan(protocol, learner)
+    plan = hs.Plan(protocol, learner, hs.mean())
     data = hs.data.from_parties(sites, test=0)
     hs.simulate(plan, data, trackers=[timer], workers=1, threads=1, progress=False).raise_if_failed()
 

@@ -97,7 +97,8 @@ def _run_round(folder: str) -> float:
 
     model = nn.Sequential(nn.Conv2d(3, 8, 8, 8), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(8, 2))
     data = hs.data.load(f"folder:{folder}?augment=crop,flip").partition(hs.data.IID(), parties=2)
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.TorchLoop(model=model, train=train, batch_size=16))
+    learner = hs.learners.TorchLoop(model=model, train=train, batch_size=16)
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), learner, hs.mean())
     hs.simulate(plan, data, workers=1, progress=False).raise_if_failed()
     return read_own_peak() / 1e6
 

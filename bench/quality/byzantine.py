@@ -23,6 +23,7 @@ from hansa.attacks.poisoning import ALIE, MPAF, Attack, InnerProduct, LabelFlip,
 from hansa.attacks.poisoning.harm import is_degraded
 from hansa.core.protocol import Aggregation
 from hansa.data import FederatedData
+from hansa.simulation.simulate import try_simulate
 
 PARTIES = 25
 BYZANTINE = 5
@@ -77,7 +78,7 @@ def accuracy(
         hs.learners.MLP(hidden=(64,), optimizer=hs.SGD(0.1), batch_size=10, epochs=1),
         rule,
     )
-    run = hs.simulate(plan, data, seed=seed, attacks=attacks, attack_controls=False)
+    run = try_simulate(plan, data, seed=seed, attacks=attacks, attack_controls=False)
     return run.metrics["test_accuracy"] if run.status == "completed" else math.nan
 
 

@@ -84,7 +84,7 @@ def learners(data: FederatedData, epochs: int = EPOCHS) -> Mapping[str, Learner]
 def run_distillation(protocol: Distilling, data: FederatedData, seed: int, learner: Learner = LEARNER) -> hs.Run:
     """Run a protocol with the public images."""
     source = f"python:{__name__}:public?seed={seed}"
-    return hs.simulate(hs.Plan(protocol, learner), data, seed=seed, public=source, progress=False).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol, learner, hs.mean()), data, seed=seed, public=source, progress=False)
 
 
 def train_locally(learner: Learner, train: Examples, test: Examples) -> float:
@@ -116,7 +116,8 @@ def measure_distillation(size: Size) -> Iterator[Figure]:
         )
         results["one_shot"].append((once.metrics["test_accuracy"], max(local_accuracies)))
         same = replace(LEARNER, epochs=size.of(MANY, 1))
-        plain = hs.simulate(hs.Plan(hs.FedAvg(rounds=few, cohort=PARTIES), same), data, seed=seed, progress=False)
+        fedavg = hs.Plan(hs.FedAvg(rounds=few, cohort=PARTIES), same, hs.mean())
+        plain = hs.simulate(fedavg, data, seed=seed, progress=False)
         fused = run_distillation(FedDF(rounds=few, distillation=distill), data, seed, same)
         results["feddf"].append((fused.metrics["test_accuracy"], plain.metrics["test_accuracy"]))
 

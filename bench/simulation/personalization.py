@@ -34,7 +34,7 @@ PROTOCOLS: Final[Mapping[str, tuple[Callable[..., Any], Mapping[str, int]]]] = {
 def time_round(protocol: Callable[..., Any], learner: Any, data: hs.data.FederatedData, rounds: int) -> float:
     """Return the CPU time per round, after one warm-up round."""
     timer = BlockTimer(rounds, 1)
-    plan = hs.Plan(protocol(rounds=1 + rounds, cohort=len(data), evaluation=NO_EVALUATION), learner)
+    plan = hs.Plan(protocol(rounds=1 + rounds, cohort=len(data), evaluation=NO_EVALUATION), learner, hs.mean())
     run_simulation(plan, data, timer, workers=1)
     return timer.seconds_per_round
 

@@ -95,7 +95,7 @@ def _measure_overhead(address: str, size: Size) -> Figure:
     microseconds = []
     for on in (f"ray:{address}", ""):
         timer = BlockTimer(block, warm, clock=perf_counter)
-        run_simulation(hs.Plan(protocol, Idle()), digits(size.of(1000, 20)), timer, backend=on)
+        run_simulation(hs.Plan(protocol, Idle(), hs.mean()), digits(size.of(1000, 20)), timer, backend=on)
         microseconds.append(timer.seconds_per_round * 1e6 / cohort)
 
     return Figure("simulation/ray/idle", microseconds[0], "µs/client", "without workers", microseconds[1])

@@ -56,7 +56,7 @@ def _train(protocol: Any, shape: Shape, **parts: Any) -> Job:
 
 def make_fedavg(shape: Shape) -> Job:
     """Return FedAvg on an MLP, in which all parties train in each round."""
-    return _train(hs.FedAvg(rounds=shape.rounds, cohort=shape.parties), shape)
+    return _train(hs.FedAvg(rounds=shape.rounds, cohort=shape.parties), shape, aggregation=hs.mean())
 
 
 def _secure_sum(shape: Shape) -> Job:
@@ -84,7 +84,7 @@ def _boosting(shape: Shape) -> Job:
 
 def _statistics(shape: Shape) -> Job:
     query = Statistics(tuple(f"x{column}" for column in range(shape.columns)))
-    return hs.Plan(Analysis(query=query)), _partition(shape), {}
+    return hs.Plan(Analysis(query=query), aggregation=hs.mean()), _partition(shape), {}
 
 
 def _split_columns(shape: Shape) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""vertical/schemes: SecureBoost's trees of depth 6 under a new node's policy, and under the other schemes.
+"""vertical/schemes: SecureBoost's trees of depth 6 under each scheme. A new node allows only textbook Paillier.
 
 Each training runs in a process of its own, so that it pays for its key and its tables.
 """
@@ -59,16 +59,16 @@ def measure(size: Size) -> Iterator[Figure]:
                 raise Disagreement(f"the trees under {scheme} differ from those of the other trainings")
             return float(result["seconds"]) / rounds
 
-        on_new_nodes = train("okamoto-uchiyama")
+        okamoto_uchiyama = train("okamoto-uchiyama")
 
         # These are the trees of secureboost_run.py.
         trees = hs.learners.GradientBoosting(rounds=rounds, max_depth=6, max_bins=64, validation_fraction=0.0)
         joined = np.concatenate([guest, host], axis=1)[: round(0.8 * len(y))]  # SecureBoost holds out the rest
         seconds = time_interleaved({"": lambda: trees.train(joined, y[: len(joined)].astype(np.int64))}, size.of(3, 1))
-        yield Figure("vertical/schemes", on_new_nodes, "s/tree", "plaintext, joined table", seconds[""] / rounds)
+        yield Figure("vertical/schemes", okamoto_uchiyama, "s/tree", "plaintext, joined table", seconds[""] / rounds)
 
         textbook = train("textbook-paillier")
-        yield Figure("vertical/schemes/textbook-paillier", textbook, "s/tree", "a new node's policy", on_new_nodes)
+        yield Figure("vertical/schemes/textbook-paillier", textbook, "s/tree", "Okamoto-Uchiyama", okamoto_uchiyama)
 
         ids = np.arange(len(y))
         workload = Workload({"guest": [Examples(guest, y, ids=ids)], "host": [Examples(host, ids=ids)]}, rounds, 1, 0)
@@ -77,4 +77,4 @@ def measure(size: Size) -> Iterator[Figure]:
         yield Figure("vertical/schemes/estimate", estimate, "s/tree", "measured", textbook)
 
         for scheme in ("paillier", "oblivious_transfer"):
-            yield Figure(f"vertical/schemes/{scheme}", train(scheme), "s/tree", "a new node's policy", on_new_nodes)
+            yield Figure(f"vertical/schemes/{scheme}", train(scheme), "s/tree", "Okamoto-Uchiyama", okamoto_uchiyama)

@@ -57,6 +57,9 @@ name = "script"
 program = "client.py"
 args = ["{folder}"]
 nvflare = true
+
+[[aggregation]]
+name = "mean"
 """
 
 
