@@ -116,10 +116,11 @@ def check_unclipped_sum(aggregation: Aggregation[Any, Any]) -> list[str]:
     if not known_bounds or min(known_bounds) < UNREACHED_CLIP_NORM:
         return []
 
-    return [
+    mistake = (
         "only secure_sum with weights = 'examples' and without max_weight can add updates that are not clipped; lower"
         f" clip_norm from {min(known_bounds):g} to just above the norm of an update"
-    ]
+    )
+    return [mistake]
 
 
 def check_inputs(inputs: Mapping[str, str]) -> list[str]:
