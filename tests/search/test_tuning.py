@@ -145,12 +145,9 @@ def test_interrupted_trial_is_charged_full_budget(tmp_path: Path, monkeypatch: p
         '"aggregation" = [[{ name = "clip", clip_norm = 1.0 }, { name = "mean", weights = "uniform" }, { name = "gaussian", noise_multiplier = 1.0 }]]',
     ],
 )
-@pytest.mark.filterwarnings(
-    "ignore:.search. epsilon has no effect"
-)  # the base plan has no noise; only the space adds it
 def test_search_space_cannot_bypass_privacy_budget(tmp_path: Path, space: str) -> None:
-    private = BUDGET if "privacy" in space else ""
-    file = write_plan(tmp_path, 2, "epsilon = 6.5", private)
+    search, private = ("epsilon = 6.5", BUDGET) if "privacy" in space else ("", "")
+    file = write_plan(tmp_path, 2, search, private)
     file.write_text(file.read_text() + space)
     with pytest.raises(ConfigError, match=r"does not allow one trial|without a .privacy. table"):
         tune(file, tmp_path / "out")

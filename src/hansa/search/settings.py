@@ -28,8 +28,8 @@ class Search:
         prune: whether to stop underperforming trials early, by the median rule.
         parallel: the number of concurrent trials, each in its own process. Concurrent trials do not see each other's
             results, so changing this changes which trials are sampled.
-        epsilon: the privacy budget of the whole search; required if the plan has a privacy budget, and optional with
-            ``label_epsilon``.
+        epsilon: the privacy budget of the whole search; required if the plan has a privacy budget, optional with
+            ``label_epsilon``, and otherwise an error.
         mode: ``"max"`` if a larger metric is better, ``"min"`` if a smaller one is; ``"auto"`` takes the direction that the
             metric declares, or else that its name implies.
 

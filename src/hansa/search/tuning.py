@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import json
 import math
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -118,10 +117,9 @@ def tune(
     search = resolve_mode(search, own_metrics(plan.learner))
     trial_epsilon, _ = get_trial_budget(plan, search)  # rejects an unaccounted privacy loss before anything is written
     if search.epsilon is not None and not trial_epsilon and not _samples_privacy_setting(search):
-        warnings.warn(
-            "[search] epsilon has no effect, and the trials are not differentially private, because the plan has no"
-            " [privacy] table; add one, or remove epsilon",
-            stacklevel=2,
+        raise ConfigError(
+            "[search] epsilon limits what private trials spend, but the plan has no [privacy] table, so its trials"
+            " would not be differentially private; add that table, or remove epsilon"
         )
 
     plan_tables = {name: table for name, table in tables_of(read_toml_text(file)).items() if name != "search"}

@@ -6,6 +6,7 @@ import pytest
 
 pytest.importorskip("optuna")
 
+from hansa.errors import ConfigError
 from hansa.plan import to_toml
 from hansa.search import Range, Search, tune
 
@@ -67,6 +68,6 @@ def test_setting_changes_the_trials(setting, tmp_path):
 
 
 @pytest.mark.slow
-def test_epsilon_without_a_privacy_budget_is_named(tmp_path):
-    with pytest.warns(UserWarning, match=r"\[search\] epsilon has no effect"):
+def test_epsilon_without_a_privacy_budget_is_rejected(tmp_path):
+    with pytest.raises(ConfigError, match="would not be differentially private"):
         run_search(tmp_path / "search", CHANGES["epsilon"] | {"trials": 1})
