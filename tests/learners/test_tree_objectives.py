@@ -16,7 +16,7 @@ import xgboost
 
 import hansa as hs
 from hansa.core.examples import Examples
-from hansa.errors import HansaError
+from hansa.errors import ConfigError, HansaError
 from hansa.export import to_lightgbm, to_xgboost
 from hansa.learners import BoostedTrees, GradientBoosting, LightGBM, XGBoost
 from hansa.learners.boosting.concordance import compute_c_index
@@ -235,11 +235,14 @@ def test_exports_predict_and_explain(loss, how):
             )
 
 
-def test_export_cleans_names_and_warns_of_unresolved_columns():
+def test_export_cleans_names_and_refuses_unresolved_columns():
     x, learner = X + np.array([1e9, 0, 0]), BoostedTrees(max_bins=16)
     params = encode_trees(train("horizontal", "log_loss", TARGETS["log_loss"], x=x))
-    with pytest.warns(UserWarning, match="splits on column 'time<30', so"):
-        content = to_xgboost(learner, params, names=["time<30", "dose [mg]", "dose (mg)"])
+    names = ["time<30", "dose [mg]", "dose (mg)"]
+    with pytest.raises(ConfigError, match="splits on column 'time<30', so"):
+        to_xgboost(learner, params, names=names)
+
+    content = to_xgboost(learner, encode_trees(train("horizontal", "log_loss", TARGETS["log_loss"])), names=names)
     assert json.loads(content)["learner"]["feature_names"] == ["timelt_30", "dose (mg)_", "dose (mg)"]
     booster = lightgbm.Booster(model_str=to_lightgbm(learner, params, names=["a b", "a_b", "c"]).decode())
     assert booster.feature_name() == ["a_b_", "a_b", "c"]

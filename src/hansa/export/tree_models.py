@@ -31,7 +31,7 @@ def to_xgboost(
         names: the feature names, if any.
 
     Raises:
-        ConfigError: the learner is not a tree model.
+        ConfigError: the learner is not a tree model, or float32 cannot resolve the splits on some feature.
     """
     trees = _route_missing(_trees("XGBoost", learner, params), recipe)
     return xgboost_model(trees, recipe, names)

@@ -25,6 +25,7 @@ from typing import Any, Final
 import numpy as np
 
 from hansa.core.tensor import Array
+from hansa.errors import ConfigError
 from hansa.learners.boosting.binning import to_float32, to_rounding_boundary
 from hansa.learners.boosting.covers import compute_covers, describe_covers
 from hansa.learners.boosting.gradient_boosting import Trees
@@ -55,7 +56,7 @@ _NO_PARENT: Final = 2**31 - 1
 _FLOAT32_ROUNDING: Final = 2.0**-24
 """The largest relative error of rounding to float32."""
 _MAX_BIN_SHIFT: Final = 1e-3
-"""The fraction of a bin by which rounding may move a split before the export warns."""
+"""The fraction of a bin by which rounding may move a split before the export is refused."""
 _FLOAT32_MAX: Final = float(np.finfo(np.float32).max)
 _FLOAT64_MAX: Final = float(np.finfo(np.float64).max)
 _NAN_IS_MISSING: Final = 8
@@ -76,19 +77,19 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
         names: the feature names; empty for none. XGBoost allows no ``[``, ``]`` or ``<``; they become ``(``, ``)`` and
             ``lt_``.
 
-    Warns:
-        UserWarning: float32, to which XGBoost rounds its inputs, cannot resolve the splits on some features.
+    Raises:
+        ConfigError: float32, to which XGBoost rounds its inputs, cannot resolve the splits on some features.
     """
-    _warn_of_lost_bound(trees, "XGBoost")
-
     unresolved = _find_unresolved_columns(trees, recipe or {})
     if unresolved:
         listed = ", ".join(repr(names[column]) if names else str(column) for column in unresolved)
-        warnings.warn(
+        raise ConfigError(
             f"XGBoost rounds features to float32, which cannot resolve the splits on column {listed}, so its"
-            " predictions differ from the model's; export for LightGBM (.txt), or subtract the column's offset",
-            stacklevel=2,
+            " predictions would differ from the model's; export for LightGBM (.txt) or as .onnx, or subtract the"
+            " column's offset and train again"
         )
+
+    _warn_of_lost_bound(trees, "XGBoost")
 
     outputs = len(trees.start)
     columns = len(trees.bins.edges)
