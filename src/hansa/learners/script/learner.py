@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import logging
 import math
 import re
 from collections.abc import Callable, Collection, Mapping
@@ -70,8 +69,6 @@ _OTHER_SCALING: Final = (
     " adapter would get; build both from one LoraConfig"
 )
 _SCRIPT_PATH: Final = re.compile(r"[\w/-]+\.py")
-
-_log = logging.getLogger(__name__)
 
 
 @final
@@ -319,9 +316,9 @@ class Script(TrainsWithOpacus):
             frozen_scalars = check_frozen(answer, read_description(params.layout.frozen), self.roles)
             if frozen_scalars and not process.last_round:
                 process.log(_UNVERIFIED_FROZEN)
-            if answer.header.get("scales_differently") and not process.last_round:
+            if answer.header.get("scales_differently"):
                 process.log(_OTHER_SCALING)
-                _log.warning("at %s, %s", site.name, _OTHER_SCALING)
+                raise ConfigError(_OTHER_SCALING)
             receipt = read_receipt(answer, spec, has_trained=weight > 0)
 
             delta = compute_delta(params, answer, work.returns_model)
