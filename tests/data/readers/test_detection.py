@@ -152,8 +152,10 @@ def test_recorded_format_settles_only_what_training_proved(tmp_path):
 def test_other_columns_settle_an_ambiguity(tmp_path):
     data = load(tmp_path, "born,seen,ill\n01/02/1970,13/01/1970,no\n")
     assert data.x.tolist() == [[31, 12]]
-    with pytest.warns(UserWarning, match=r"'21.500' .* either 21500 \(set thousands=. and decimal=,\)"):
-        assert load(tmp_path, "income;ill\n21.500;no\n").x.tolist() == [[21.5]]
+    with pytest.raises(DataError, match=r"'21.500' .* either 21500 \(set thousands=. and decimal=,\) or 21.5 "):
+        load(tmp_path, "income;ill\n21.500;no\n")
+    assert load(tmp_path, "income;dose;ill\n21.500;1.5;no\n").x.tolist() == [[21.5, 1.5]]
+    assert load(tmp_path, "income;dose;ill\n21.500;1,5;no\n").x.tolist() == [[21500, 1.5]]
     with pytest.raises(DataError, match=r"'21.500' .* ambiguous"):
         hs.data.load(pd.DataFrame({"income": ["21.500"], "dose": ["1,5"], "ill": ["no"]}), target="ill")
     assert hs.data.load(pd.DataFrame({"a": [1.234], "b": ["1,5"], "y": [0]}), target="y").x[0, 0] == np.float32(1.234)

@@ -8,7 +8,6 @@ file's other columns, else from training, and else it is a point where that is s
 
 from __future__ import annotations
 
-import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
@@ -135,12 +134,8 @@ def _default_to_point(
         f"it is ambiguous, either {with_comma} (set thousands=. and decimal=,) or "
         f"{with_point} (set decimal=. and thousands=,)"
     )
-    if has_decimal_commas or (quantity.unit == "€" and delimiter == ";"):
+    if has_decimal_commas or delimiter == ";":
         raise cells.reject(example, choices)
-    if delimiter == ";":
-        warnings.warn(
-            f"column '{cells.name}' holds {cells.locate(example)}, read as a fraction: {choices}", stacklevel=2
-        )
 
     return "."
 
