@@ -46,10 +46,16 @@ def test_other_ids_stay_distinct():
     assert len(np.unique(hash_ids(ids, ["exact"]), axis=0)) == len(ids)
 
 
-def test_ids_cut_to_15_digits_warn():
+def test_ids_cut_to_15_digits_are_rejected():
     cards = [str(4_000_000_000_000_001 + 1237 * n) for n in range(20)]
-    with pytest.warns(UserWarning, match="15th digit"):
+    with pytest.raises(HansaError, match="15th digit"):
         align([card[:15] + "0" for card in cards], cards)
+
+
+def test_sound_ids_that_end_in_zeros_match():
+    ids = [f"{400_000_000_000_001 + n}000" for n in range(20)]
+    assert len(align(ids, ids, key=("exact",))[0]) == 20
+    assert len(align([ids[0]] * 20, ["7", ids[0]], duplicates="first")[0]) == 1
 
 
 def test_lost_leading_zeros_warn():

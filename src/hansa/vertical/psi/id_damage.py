@@ -6,14 +6,13 @@ saved as                               by                                  outco
 ``17.0``, ``17,00``                    pandas, for a column with a gap     restored
 ``1e+05``, ``1.700000000000000e+01``   R, NumPy                            restored
 ``4.00123E+11``, or beyond 2^53        Excel, or any conversion to float   an error: digits are lost
-only zeros after the 15th digit        Excel                               a warning
+only zeros after the 15th digit        Excel                               an error before the run
 =====================================  ==================================  ==========================
 """
 
 from __future__ import annotations
 
 import re
-import warnings
 from decimal import Decimal
 from typing import Final
 
@@ -29,7 +28,7 @@ _PRINTF_DIGITS: Final = 6
 _SAMPLE: Final = 10_000
 """About how many ids of a column are examined for truncation."""
 _FALSE_ALARM: Final = 1e-6
-"""A warning is given only if undamaged ids would show its symptom with a lower probability than this."""
+"""Ids count as truncated only if undamaged ones would show that symptom with a lower probability than this."""
 
 
 def restore_id(text: str, row: int) -> str:
@@ -82,17 +81,15 @@ def _restore_scientific(match: re.Match[str]) -> str | None:
     return None
 
 
-def warn_if_truncated(column: Array) -> None:
-    """Warn if all long ids have only zeros after their 15th digit."""
+def are_truncated(column: Array) -> bool:
+    """Return whether all long ids have only zeros after their 15th digit, and are too many for chance."""
     stride = max(1, len(column) // _SAMPLE)
-    texts = map(str, column[::stride].tolist())
-    late_digits = "".join(text[_EXCEL_DIGITS:] for text in texts if len(text) > _EXCEL_DIGITS and text.isdecimal())
+    texts = set(map(str, column[::stride].tolist()))  # a repeated id is no further evidence
+
+    # An id of nothing but zeros is a placeholder.
+    long_ids = [text for text in texts if len(text) > _EXCEL_DIGITS and text.isdecimal() and text.strip("0")]
+    late_digits = "".join(text[_EXCEL_DIGITS:] for text in long_ids)
 
     are_all_zero = not late_digits.strip("0")
     probability_by_chance = 0.1 ** len(late_digits)
-    if are_all_zero and probability_by_chance < _FALSE_ALARM:
-        warnings.warn(
-            "all long ids have only zeros after their 15th digit, as when a spreadsheet such as Excel has saved them as"
-            " numbers; if so, they match the wrong rows or none, so export the id column again as text",
-            stacklevel=2,
-        )
+    return are_all_zero and probability_by_chance < _FALSE_ALARM

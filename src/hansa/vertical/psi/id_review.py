@@ -18,6 +18,7 @@ from hansa.core.plurals import format_count
 from hansa.core.tensor import Array
 from hansa.data.dataset import Dataset
 from hansa.errors import DataError
+from hansa.vertical.psi.id_damage import are_truncated
 from hansa.vertical.psi.ids import INVISIBLE, RULES, is_placeholder, normalize_ids
 
 _SAMPLE: Final = 100_000
@@ -96,7 +97,7 @@ class ReviewsIds:
             may_drop: whether the plan leaves out rows with unusable ids even if the source has ``missing=error``.
 
         Raises:
-            DataError: an id is unusable and its row may not be left out, or no id is usable.
+            DataError: an id is unusable and its row may not be left out, no id is usable, or the ids are truncated.
         """
         assert dataset.ids is not None
         columns = dataset.ids.reshape(len(dataset.ids), -1).T
@@ -105,16 +106,26 @@ class ReviewsIds:
 
         findings = list(_describe_unusable(dataset, self.key, may_drop))
         for column, rule in zip(columns, self.key, strict=True):
+            _require_all_digits(dataset, column, rule)
             findings += _describe_spellings(column, rule)
         return [f"{dataset.name}: {finding}" for finding in findings]
+
+
+def _require_all_digits(dataset: Dataset, column: Array, rule: str) -> None:
+    """Reject ids that a spreadsheet has truncated. Sound ids can end in zeros too, so the rule ``exact`` accepts them."""
+    if rule != "exact" and are_truncated(column):
+        raise DataError(
+            f"{dataset.name}: all long ids have only zeros after their 15th digit, as when a spreadsheet such as Excel"
+            " has saved them as numbers, so they would match the wrong rows or none; export the id column again as"
+            " text, or set the plan's key to 'exact' if the ids really end in zeros"
+        )
 
 
 def _describe_unusable(dataset: Dataset, key: Sequence[str], may_drop: bool) -> Iterator[str]:
     """Yield the number of rows that PSI leaves out, if there are any."""
     ids = dataset.ids
     assert ids is not None
-    with warnings.catch_warnings(action="ignore"):  # the run warns of truncated ids
-        unusable = [row for row, encoded in enumerate(normalize_ids(ids, key)) if not encoded]
+    unusable = [row for row, encoded in enumerate(normalize_ids(ids, key)) if not encoded]
     if not unusable:
         return
 

@@ -34,7 +34,7 @@ from hansa.core.tensor import Array
 from hansa.data.id_services import NORMALIZE_IDS
 from hansa.errors import ConfigError, DataError
 from hansa.vertical.psi.byte_rows import as_byte_strings, has_distinct_prefixes
-from hansa.vertical.psi.id_damage import restore_id, warn_if_truncated
+from hansa.vertical.psi.id_damage import restore_id
 
 _CHUNK: Final = 1 << 16
 """Ids converted to Python strings at a time; millions at once would exhaust memory."""
@@ -148,7 +148,6 @@ def normalize_ids(ids: Array, key: Sequence[str], restore: bool = True) -> Itera
 def _normalize_column(column: Array, rule: str, restore: bool, fillers: Collection[str] = ()) -> Iterator[bytes]:
     """Yield each id of one column as ``length:id`` in UTF-8, or nothing for an unusable id."""
     normalize = RULES[rule]
-    warn_if_truncated(column)
 
     for start in range(0, len(column), _CHUNK):
         texts = list(map(str, column[start : start + _CHUNK].tolist()))
