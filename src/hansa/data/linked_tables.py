@@ -69,8 +69,9 @@ def _normalize_entry(entry: Mapping[str, Any]) -> dict[str, Any]:
     for key in ("person", "columns"):
         if key in entry and options.setdefault(key, entry[key]) != entry[key]:
             raise DataError(f"{key} and options.{key} are both set; remove one")
-    for option in (*in_query, *options):
-        if option in _MAIN_OPTIONS:
+    for option, value in (*in_query.items(), *options.items()):
+        allows_no_rows = option == "missing" and value == "keep"
+        if option in _MAIN_OPTIONS and not allows_no_rows:
             raise DataError(f"the option {option} applies only to the main table; remove it")
 
     # A message would sort the keys of a mapping, but their order is that of a recoding's labels.

@@ -111,10 +111,8 @@ FRAME = pd.DataFrame(
 
 @pytest.mark.slow
 def test_linked_table_without_rows_has_its_columns(create):
-    main = hs.data.load(FRAME, person="id", tables={"visits": f"{create(VISITS[0])}&table=visits"})
-
-    with pytest.warns(UserWarning, match="has no rows"):
-        assert main.raw.get_table().linked["visits"].read(None).names == tuple(FRAME)[1:]
+    main = hs.data.load(FRAME, person="id", tables={"visits": f"{create(VISITS[0])}&table=visits&missing=keep"})
+    assert main.raw.get_table().linked["visits"].read(None).names == tuple(FRAME)[1:]
 
 
 @pytest.mark.slow

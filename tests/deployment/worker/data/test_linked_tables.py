@@ -128,12 +128,16 @@ def test_hidden_columns_are_neither_read_nor_published(tmp_path, suffix, entry):
 @pytest.mark.slow(except_for=["entry1-parquet"])
 @pytest.mark.parametrize("suffix", ["csv", "parquet", "sqlite", "xlsx"])
 @pytest.mark.parametrize("entry", [{"options": {"drop": "secret"}}, {"columns": {"crp": "crp * 10"}}])
-@pytest.mark.filterwarnings("ignore:.*has no rows")
-def test_a_table_may_have_only_a_header(tmp_path, suffix, entry):
+def test_a_table_with_only_a_header_needs_the_owners_word(tmp_path, suffix, entry):
     binding = bind(tmp_path, pd.DataFrame(LABS)[:0], suffix, **entry)
-
+    with pytest.raises(DataError, match=r"'labs' has no rows.*missing=keep"):
+        derive(binding, COUNT)
     with pytest.warns(UserWarning, match="'labs' has no rows"):
-        assert derive(binding, COUNT) == derive(binding, COUNT, "example") == [0, 0]
+        assert derive(binding, COUNT, "example") == [0, 0]
+
+    options = {**entry.get("options", {}), "missing": "keep"}
+    binding = bind(tmp_path, pd.DataFrame(LABS)[:0], suffix, **entry | {"options": options})
+    assert derive(binding, COUNT) == derive(binding, COUNT, "example") == [0, 0]
     assert derive(binding, MEAN) == derive(binding, {"table": "labs", "value": "crp"}) == [None, None]
     with pytest.raises(DataError, match="does not offer"):
         derive(binding, {**MEAN, "value": "secret"})

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import warnings
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import cached_property
@@ -108,10 +107,14 @@ class LinkedSource(Linkable):
         if not table.layouts[0].is_empty:
             return typed, keys, is_whole
 
-        warnings.warn(
-            f"the linked table '{self.name}' has no rows, so its counts are 0 and its other variables are missing",
-            stacklevel=2,
-        )
+        # An export that has failed looks like a site without such events, and only the owner knows which it is.
+        if self._address.all_options.get("missing") != "keep":
+            problem = (
+                f"the linked table '{self.name}' has no rows; export it again, or set missing=keep in its options if"
+                " this site has none"
+            )
+            report_defect(problem, "its counts are 0 and its other variables are missing", self.context)
+
         no_values = Column.from_numbers(np.zeros(0))
         return Table(dict.fromkeys(typed.names, no_values), 0), keys._replace(codes=keys.codes[:0]), True
 
