@@ -1,10 +1,13 @@
 """The files, classes and persons of an image folder, and the split that follows from them."""
 
+import os
 import warnings
 
 import numpy as np
 import pytest
 from PIL import Image
+from pydicom import uid
+from pydicom.encaps import encapsulate
 
 import hansa as hs
 from hansa.data.images.listing import list_images, report_listing
@@ -131,3 +134,30 @@ def test_the_folder_source_keeps_twelve_bits(tmp_path, stored_channels, channels
     x = hs.data.load(f"folder:{tmp_path}", size=64, channels=channels).train.open()[0]
     np.testing.assert_allclose(x.numpy(), np.stack([ramp / 4095] * channels), atol=1e-6)
     assert hs.data.load(f"folder:{tmp_path}", channels=channels, transform=np.array).train.open()[0].max() == 255
+
+
+def test_missing_codec_is_an_error_without_dp(tmp_path):
+    write_images(tmp_path, "a/1.png", "b/1.png")
+    write_dicom(tmp_path / "a/2.dcm", syntax=uid.MPEG2MPML, PixelData=encapsulate([b"xx"]))
+
+    with pytest.raises(DataError, match=r"a/2\.dcm: no installed codec"):
+        collect_report(tmp_path)
+    assert "no installed codec" in collect_report(tmp_path, is_private=True)
+
+
+def test_unreadable_folder_is_an_error_without_dp(tmp_path, monkeypatch):
+    write_images(tmp_path, "a/1.png", "b/1.png", "lost+found/locked/1.png")
+    scandir = os.scandir
+
+    def scan_unless_locked(path):  # permissions do not stop root
+        if "locked" in os.path.basename(path):
+            raise PermissionError(13, "Permission denied", path)
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", scan_unless_locked)
+    assert not collect_report(tmp_path)
+
+    write_images(tmp_path, "a/locked/2.png")
+    with pytest.raises(DataError, match=r"a/locked: .*Permission denied"):
+        collect_report(tmp_path)
+    assert "a/locked" in collect_report(tmp_path, is_private=True)

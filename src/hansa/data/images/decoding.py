@@ -22,7 +22,7 @@ from PIL import Image, ImageFile, ImageOps, TiffImagePlugin
 
 from hansa.core.platforms import FileInUseError, open_shared
 from hansa.data.images import dicom
-from hansa.data.images.limits import BOMB, VOLUME, require_safe_size
+from hansa.data.images.limits import BOMB, VOLUME, InaccessibleImageError, require_safe_size
 from hansa.errors import DataError, MissingExtra
 
 Pixels: TypeAlias = npt.NDArray[np.float32]
@@ -128,11 +128,11 @@ def open_file(path: str | Path) -> Iterator[BinaryIO]:
     except DataError:
         raise
     except MissingExtra as error:
-        raise DataError(str(error)) from None
+        raise InaccessibleImageError(str(error)) from None
     except FileInUseError as error:
         raise DataError(str(error.strerror)) from None
     except PermissionError:
-        raise DataError("the file's permissions do not allow reading it") from None
+        raise InaccessibleImageError("the file's permissions do not allow reading it") from None
     except Image.DecompressionBombError, Image.DecompressionBombWarning, MemoryError:
         raise DataError(BOMB) from None
     except Exception:  # the parsers raise errors of nearly every class for damaged files

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 import numpy as np
 import numpy.typing as npt
 
-from hansa.data.images.limits import BOMB, VOLUME, require_safe_size
+from hansa.data.images.limits import BOMB, VOLUME, InaccessibleImageError, require_safe_size
 from hansa.errors import DataError, MissingExtra
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ def _read_header(file: BinaryIO) -> Dataset:
     with suppress(NotImplementedError):
         if pydicom.pixels.get_decoder(dataset.file_meta.TransferSyntaxUID).is_available:
             return dataset
-    raise DataError(_describe_missing_codec(dataset))
+    raise InaccessibleImageError(_describe_missing_codec(dataset))
 
 
 def _describe_missing_codec(dataset: Dataset) -> str:

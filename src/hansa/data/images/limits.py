@@ -15,6 +15,10 @@ _LARGE_PIXELS: Final = 64_000_000
 _MAX_PIXELS_PER_BYTE: Final = 100
 
 
+class InaccessibleImageError(DataError):
+    """This machine lacks the codec or the permission to read an image, which may well be sound."""
+
+
 def require_safe_size(pixels: int, file_bytes: int) -> None:
     """Raise ``DataError`` for an image that is huge, or is large and compressed far more than a photograph can be."""
     is_inflated = pixels > _LARGE_PIXELS and pixels > _MAX_PIXELS_PER_BYTE * file_bytes

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import warnings
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple, final
@@ -15,7 +15,7 @@ from hansa.core.escaping import printable
 from hansa.core.platforms import is_desktop_file, open_shared
 from hansa.core.plurals import format_count
 from hansa.data.images.dicom import is_dicom
-from hansa.data.images.limits import VOLUME
+from hansa.data.images.limits import VOLUME, InaccessibleImageError
 from hansa.data.images.persons import find_person_folder, find_persons
 from hansa.errors import DataError
 
@@ -35,7 +35,14 @@ PILLOW_SUFFIXES: Final = (
 )
 IMAGE_SUFFIXES: Final = (*PILLOW_SUFFIXES, ".dcm", ".dicom")
 _VOLUME_SUFFIXES: Final = (".nii", ".nii.gz", ".nrrd", ".mha", ".mhd", ".mgz")
-_LITTER_FOLDERS: Final = ("__MACOSX", "@eaDir", "__pycache__")
+_LITTER_FOLDERS: Final = (
+    "__MACOSX",
+    "@eaDir",
+    "__pycache__",
+    "lost+found",
+    "System Volume Information",
+    "$RECYCLE.BIN",
+)
 _LITTER_FILES: Final = ("thumbs.db", "ehthumbs.db", "desktop.ini", "dicomdir", "icon\r")
 _TRAIN: Final = ("train", "training")
 _TEST: Final = ("val", "valid", "validation", "test", "testing")
@@ -50,12 +57,14 @@ class SkippedFile(NamedTuple):
         reason: a clause that names no file.
         label: the class whose folder holds the file, if any.
         is_unreadable: whether the file is an image that would have been used.
+        is_inaccessible: whether this machine lacks the codec or the permission to read the file, or the folder.
     """
 
     path: str
     reason: str
     label: str = ""
     is_unreadable: bool = False
+    is_inaccessible: bool = False
 
 
 @final
@@ -98,11 +107,12 @@ class FoundFile(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """The files of the training and test sets, the sorted class folders, and whether there is a test set."""
+    """The files of the training and test sets, the sorted class folders, and the folders that cannot be listed."""
 
     files: list[FoundFile]
     classes: tuple[str, ...]
     has_test: bool
+    unlisted: list[SkippedFile]
 
 
 class Header(NamedTuple):
@@ -110,6 +120,7 @@ class Header(NamedTuple):
 
     patient: str = ""
     fault: str = ""
+    is_inaccessible: bool = False
 
 
 def inspect_file(path: str | Path) -> Header:
@@ -119,7 +130,7 @@ def inspect_file(path: str | Path) -> Header:
     try:
         return Header(patient=inspect_image(path))
     except DataError as error:
-        return Header(fault=str(error))
+        return Header(fault=str(error), is_inaccessible=isinstance(error, InaccessibleImageError))
 
 
 def list_images(
@@ -143,7 +154,7 @@ def list_images(
 
     patients: dict[FoundFile, str] = {}
     unreadable = []
-    skipped = []
+    skipped = list(layout.unlisted)
     for file in layout.files:
         if not is_image[file]:
             is_volume = file.path.lower().endswith(_VOLUME_SUFFIXES)
@@ -154,7 +165,11 @@ def list_images(
         else:
             header = inspect_file(folder / file.path)
             if header.fault:
-                skipped.append(SkippedFile(file.path, header.fault, file.label, is_unreadable=True))
+                skipped.append(
+                    SkippedFile(
+                        file.path, header.fault, file.label, is_unreadable=True, is_inaccessible=header.is_inaccessible
+                    )
+                )
                 unreadable.append(file)
             else:
                 patients[file] = header.patient
@@ -209,9 +224,14 @@ def report_listing(listing: ImageListing, *, is_private: bool) -> None:
     """Tell the owner what is left out. File names appear only in warnings, which stay on the owner's machine.
 
     Raises:
-        DataError: a set has no image, or unreadable files leave a single class. Under DP these are warnings, because one
-            file could decide them.
+        DataError: an image or a folder is inaccessible, a set has no image, or unreadable files leave a single class.
+            Under DP these are warnings, because one file could decide them.
     """
+    # A scanner's images share their compression, so skipping them would bias the data, unlike skipping a damaged file.
+    inaccessible = next((file for file in listing.skipped if file.is_inaccessible), None)
+    if inaccessible is not None and not is_private:
+        raise DataError(f"{listing.folder}: cannot read {printable(inaccessible.path)}: {inaccessible.reason}")
+
     warn_of_skipped(listing.folder, listing.skipped)
     _warn_of_shared_persons(listing)
 
@@ -288,9 +308,18 @@ def _has_labels(images: Sequence[FoundFile]) -> bool:
 def find_files(folder: Path, test: str | Path = "", *, labelled: bool = True) -> Layout:
     """Find the files of a folder's sets without opening any. The arguments are those of :func:`list_images`."""
     sets = _find_sets(folder, test)
+    unlisted = []
+
+    def note_unlisted(error: OSError) -> None:
+        path = Path(error.filename)
+        path = path.relative_to(folder) if path.is_relative_to(folder) else path
+        reason = f"it is a folder that cannot be listed ({error.strerror}); allow reading it, or move it away"
+        unlisted.append(SkippedFile(path.as_posix(), reason, is_inaccessible=True))
+
     if not labelled:
-        files = [FoundFile("/".join(parts), "", "/".join(parts[:-1]), is_test=False) for parts in _walk(folder)]
-        return Layout(files, (), has_test=False)
+        found = _walk(folder, on_error=note_unlisted)
+        files = [FoundFile("/".join(parts), "", "/".join(parts[:-1]), is_test=False) for parts in found]
+        return Layout(files, (), has_test=False, unlisted=unlisted)
 
     files = []
     classes: set[str] = set()
@@ -298,11 +327,11 @@ def find_files(folder: Path, test: str | Path = "", *, labelled: bool = True) ->
         # macOS stores accents decomposed, so names are normalized.
         classes.update(normalize("NFC", path.name) for path in list_subfolders(root))
         prefix = root.relative_to(folder) if root.is_relative_to(folder) else root.absolute()
-        for parts in _walk(root):
+        for parts in _walk(root, on_error=note_unlisted):
             label, _, subfolder = normalize("NFC", "/".join(parts[:-1])).partition("/")
             files.append(FoundFile(prefix.joinpath(*parts).as_posix(), label, subfolder, is_test=index > 0))
 
-    return Layout(files, tuple(sorted(classes)), has_test=len(sets) > 1)
+    return Layout(files, tuple(sorted(classes)), has_test=len(sets) > 1, unlisted=unlisted)
 
 
 def _find_sets(root: Path, test: str | Path) -> list[Path]:
@@ -356,21 +385,20 @@ def list_subfolders(folder: Path) -> list[Path]:
     return sorted(path for path in folder.iterdir() if not _is_hidden(path.name) and path.is_dir())
 
 
-def _walk(folder: Path, excluded: frozenset[Path] = frozenset()) -> Iterator[tuple[str, ...]]:
+def _walk(
+    folder: Path, excluded: frozenset[Path] = frozenset(), on_error: Callable[[OSError], None] | None = None
+) -> Iterator[tuple[str, ...]]:
     """Yield the parts of each file's relative path: a folder's own files in sorted order, and then its subfolders'."""
     # Links are followed, but one to an enclosing folder would repeat every file.
     resolved = folder.resolve()
     if resolved in excluded:
         return
 
-    def warn(error: OSError) -> None:
-        warnings.warn(f"skipping the folder {printable(str(folder))}: {error.strerror}", stacklevel=2)
-
-    _, subfolders, names = next(os.walk(folder, onerror=warn), ("", [], []))
+    _, subfolders, names = next(os.walk(folder, onerror=on_error), ("", [], []))
     for name in sorted(names):
         if not (_is_hidden(name) or name.lower() in _LITTER_FILES or name.endswith(":Zone.Identifier")):
             yield (name,)
 
     for name in sorted(subfolders):
         if not _is_hidden(name):
-            yield from ((name, *parts) for parts in _walk(folder / name, excluded | {resolved}))
+            yield from ((name, *parts) for parts in _walk(folder / name, excluded | {resolved}, on_error))

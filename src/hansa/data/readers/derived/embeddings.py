@@ -118,7 +118,7 @@ def embed_column(
 ) -> EmbeddedColumn:
     """Return the features of the result of :func:`read_cells`, and warn of the cells that cannot be read."""
     if context.uses_stand_ins:
-        return _make_stand_in(name, backbone, cells, folders, whole)
+        return _make_stand_in(name, backbone, cells, folders, context, whole)
 
     from hansa.data.embedding.cache import open_user_cache  # these import Pillow and cryptography
     from hansa.data.embedding.features import EMPTY, embed
@@ -140,6 +140,9 @@ def embed_column(
         warnings.warn(f"the backbone of '{name}' reads only the beginning of {count}", stacklevel=2)
 
     reasons = {row: reason for row, reason in embedded.reasons.items() if reason != EMPTY}
+    if has_images and not context.is_private:
+        _require_accessible(name, [str(inputs[row]) for row in reasons])
+
     labels = {row: printable(str(inputs[row])) if has_images else f"row {row + 1}" for row in reasons}
     is_damaged = _report_damaged(name, reasons, labels, len(cells))
     return EmbeddedColumn(
@@ -164,7 +167,9 @@ def _normalize(features: Array) -> Array:
     return features
 
 
-def _make_stand_in(name: str, backbone: str, cells: Sequence[str], folders: RowFolders, whole: bool) -> EmbeddedColumn:
+def _make_stand_in(
+    name: str, backbone: str, cells: Sequence[str], folders: RowFolders, context: ReadContext, whole: bool
+) -> EmbeddedColumn:
     """Return one invented feature, so that an owner can review the rows before the node has the checkpoint."""
     # Only the checkpoint says whether the cells are paths, so they count as such if one of them names a file.
     paths = {row: path for row, path in enumerate(folders.resolve(cells)) if path}
@@ -174,11 +179,24 @@ def _make_stand_in(name: str, backbone: str, cells: Sequence[str], folders: RowF
 
         faults = {row: fault for row, path in paths.items() if (fault := inspect_file(path).fault)}
 
+    if not context.is_private:
+        _require_accessible(name, [paths[row] for row in faults])
+
     labels = {row: printable(paths[row]) for row in faults}
     is_damaged = _report_damaged(name, faults, labels, len(cells))
     has_features = np.array(list(map(bool, cells))) & ~is_damaged
     features = np.where(has_features, np.sin(np.arange(len(cells))), np.nan)
     return EmbeddedColumn(name, backbone, features[:, None], is_damaged, whole)
+
+
+def _require_accessible(column: str, unread_paths: Sequence[str]) -> None:
+    """Check that no image was skipped only because this machine lacks its codec or the permission to read it."""
+    from hansa.data.images.listing import inspect_file  # few plans need it
+
+    for path in unread_paths:
+        header = inspect_file(path)
+        if header.is_inaccessible:
+            raise DataError(f"column '{column}': cannot read {printable(path)}: {header.fault}")
 
 
 def _report_damaged(column: str, reasons: Mapping[int, str], labels: Mapping[int, str], size: int) -> Array:
