@@ -5,6 +5,7 @@ import json
 import shutil
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -13,10 +14,11 @@ import pytest
 from sklearn.metrics import r2_score, roc_auc_score
 
 from hansa.cli.app import main
+from hansa.cli.local.evaluate import _plan_at_sites
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import prepare_site
 from hansa.data.site.request import DataRequest
-from hansa.errors import DataError
+from hansa.errors import ConfigError, DataError
 from hansa.remote.evaluation_plan import make_plan, read_finished_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -161,6 +163,42 @@ def test_a_site_finds_the_held_out_rows_of_the_training(split_by):
         rows.append(site.get_shard(site.examples).test.rows.tolist())
     assert rows[0] == rows[1]
     assert evaluate("run", "site-1.csv", "--rows", "held_out")["rows"] == len(rows[0])
+
+
+def test_held_out_rows_score_the_model_from_before_the_refit():
+    train("mlp", split_by="time:seen")
+    scored = ("site-1.csv", "--rows", "held_out")
+
+    assert evaluate("run", *scored)["metrics"] == evaluate("run", *scored, "--best")["metrics"]
+    assert "trained again on them" in hansa("evaluate", "run/model.safetensors", *scored, code=2)
+
+
+def test_held_out_rows_are_refused_after_a_private_training(tmp_path):
+    Path("plan.toml").write_text("""
+        target = "ill"
+        features = ["age"]
+        protocol = { name = "fedavg", rounds = 2 }
+        learner = { name = "softmax" }
+        privacy = { epsilon = 3.0, unit = "example" }
+        codebook = { age = { range = [0, 100] }, ill = { categories = ["no", "yes"] } }
+        data = { source = "csv:site-*.csv" }
+    """)
+    hansa("simulate", "plan.toml", "--out", "run")
+    model = read_finished_model(Path("run"))
+    plan_at = partial(_plan_at_sites, [model], tmp_path, target="", by="")
+
+    # The rows that an evaluation would hold out at a node are mostly those that trained there.
+    rows = []
+    for plan in (model.training, make_plan(model)):
+        site = prepare_site(Binding("csv:site-1.csv"), DataRequest.of(plan), secret=b"the node's")
+        rows.append(set(site.get_shard(site.examples).test.rows.tolist()))
+    assert len(rows[1] - rows[0]) > len(rows[1]) / 2
+
+    assert "a split of its own" in hansa("evaluate", "run", "site-1.csv", "--rows", "held_out", code=2)
+    with pytest.raises(ConfigError, match="held-out rows of site-1 may have trained"):
+        plan_at(["site-1", "elsewhere"], rows="auto")
+    assert not plan_at(["elsewhere"], rows="auto").protocol.holds_out("elsewhere")
+    assert not plan_at(["site-1"], rows="all").protocol.holds_out("site-1")
 
 
 def test_a_copy_of_a_training_file_is_called_optimistic():

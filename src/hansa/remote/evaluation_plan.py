@@ -27,7 +27,7 @@ from hansa.core.study import Study
 from hansa.core.study.embeddings import collapse_features, is_embedded_whole
 from hansa.data.readers.derived.variables import get_recorded_study
 from hansa.data.signature.affine import list_columns
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, join_names
 from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
 from hansa.plan import Plan
 from hansa.plan.preparation import (
@@ -210,6 +210,32 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
         preparation=preparation,
         is_resolved=True,
         **definitions,
+    )
+
+
+def require_unseen_rows(model: FinishedModel, held_out_at: Sequence[str]) -> None:
+    """Check that the rows which some sites or a file would now hold out are not known to have trained the model.
+
+    Raises:
+        ConfigError: the training held out other rows, or has trained on its held-out rows too.
+    """
+    training = model.training
+    if training is None or not held_out_at:
+        return
+
+    is_marked = str(get_stated_options(training).get("split_by", "")).startswith("column:")
+    if model.has_refit:
+        cause = "it was trained again on them; name the run in place of its model file to score the earlier model"
+    elif training.held_out is not None:
+        cause = "it held out a fold of a cross-validation; read that run's own metrics"
+    elif training.dp_unit == "example" and not is_marked:
+        cause = "a training under differential privacy draws a split of its own; read that run's own metrics"
+    else:
+        return
+
+    raise ConfigError(
+        f"the held-out rows of {join_names(held_out_at)} may have trained {model.name}, because {cause}, or score new rows"
+        " with --rows all"
     )
 
 

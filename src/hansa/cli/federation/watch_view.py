@@ -31,7 +31,8 @@ from hansa.monitoring.shown_rounds import omit_misleading_accuracy
 _MAX_LINE_CHARS = 4000
 _NO_QUALITY = (
     "under a privacy budget the sites report no test metrics, since epsilon would not cover them. To ask their owners"
-    " for exact ones, outside epsilon, run: hansa evaluate {run} --data NAME (add --trust-code if the plan has code)."
+    " for exact ones on new rows, outside epsilon, run: hansa evaluate {run} --data NAME --rows all (if the plan has"
+    " code, pass --trust-code in place of --rows all)."
     " A plan without code can instead set evaluation_share in [privacy], or use a test set on the server's machine"
     " ([data.NAME] in hub.toml)"
 )

@@ -24,7 +24,7 @@ from hansa.config.extras import require, source_needs
 from hansa.config.source_strings import Source
 from hansa.core.initial_model import OTHER_MODEL
 from hansa.errors import ConfigError, HansaError
-from hansa.horizontal.model_evaluation import Rows
+from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
 from hansa.horizontal.own_metrics import computes_own_metrics
 from hansa.plan import Plan
 from hansa.remote.code_evaluation_plan import make_code_evaluation_plan
@@ -35,6 +35,7 @@ from hansa.remote.evaluation_plan import (
     attach_model,
     make_plan,
     read_finished_model,
+    require_unseen_rows,
 )
 
 
@@ -112,8 +113,12 @@ def evaluate(
         needs = [need for path in paths for need in model_needs(path)]
         require("hansa evaluate", [*needs, *(source_needs(Source.parse(local_table.name)) if local_table else ())])
 
-        may_hold_out = rows == "held_out" or (rows == "auto" and local_table is None)
-        models = [_read(path, best, trust_code, may_hold_out, is_compared=len(paths) > 1) for path in paths]
+        models = [read_finished_model(path, best=best, trust_code=trust_code) for path in paths]
+        if rows == "held_out" or (rows == "auto" and local_table is None and _invites_trained_site(models, parties)):
+            models = [_undo_refit(model, path, trust_code) for model, path in zip(models, paths, strict=True)]
+        for notice in filter(None, (model.artifact.notice for model in models)):
+            hint(f"hansa: {notice}")
+
         if len(models) > 1:  # the runs of two months have the same name
             models[1] = replace(models[1], name=references[1].resolve().name)
 
@@ -139,24 +144,20 @@ def _is_table(path: Path) -> bool:
     return path.is_file() and path.suffix != Path(model_file.FILE).suffix
 
 
-def _read(path: Path, best: bool, trust_code: bool, may_hold_out: bool, *, is_compared: bool) -> FinishedModel:
-    """Read a model. A comparison on held-out rows needs one that has not trained on them."""
-    model = read_finished_model(path, best=best, trust_code=trust_code)
-    if model.artifact.notice:
-        hint(f"hansa: {model.artifact.notice}")
-    if not (model.has_refit and may_hold_out):
-        return model
+def _invites_trained_site(models: Sequence[FinishedModel], parties: str | None) -> bool:
+    """Return whether a site that trained one of the models may be among ``parties``, and so scores its held-out rows."""
+    invited = {name.strip() for name in (parties or "").split(",")} - {""}
+    return not invited or any(not model.members or invited.intersection(model.members) for model in models)
 
-    cause = f"hansa: {model.name} was trained again on its held-out rows"
-    if not is_compared or path.is_file():
-        hint(
-            f"{cause}, so its scores on those rows are too optimistic; --best takes the model from before that training"
-        )
+
+def _undo_refit(model: FinishedModel, path: Path, trust_code: bool) -> FinishedModel:
+    """Return a run's model from before it trained on its held-out rows. A model file that the user named is kept."""
+    if not model.has_refit or path.is_file():
         return model
 
     hint(
-        f"{cause}, so the comparison uses the model from before that training; to compare the final model on new rows,"
-        " pass --rows all"
+        f"hansa: {model.name} was trained again on its held-out rows, so the model from before that training is scored;"
+        " to score the final model on new rows, pass --rows all"
     )
     return read_finished_model(path, best=True, trust_code=trust_code)
 
@@ -201,6 +202,9 @@ def _plan_at_sites(
         plan = attach_model(plan, others[0], scratch, OTHER_MODEL)
     else:
         plan = add_subgroup_column(make_plan(model, rows=rows, target=target, sites=sites), by)
+        assert isinstance(plan.protocol, ModelEvaluation)
+        trained_sites = plan.protocol.trained_sites
+        require_unseen_rows(model, [site for site in sites if site in trained_sites and plan.protocol.holds_out(site)])
     return attach_model(plan, model, scratch)
 
 

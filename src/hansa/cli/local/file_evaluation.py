@@ -36,7 +36,13 @@ from hansa.plan import Plan
 from hansa.plan.preparation import get_stated_options, has_site_keys, read_source_options
 from hansa.plan.source_choices import keep_source_choices
 from hansa.remote.comparison_plan import make_comparison_plan
-from hansa.remote.evaluation_plan import FinishedModel, add_subgroup_column, has_dropped_incomplete_rows, make_plan
+from hansa.remote.evaluation_plan import (
+    FinishedModel,
+    add_subgroup_column,
+    has_dropped_incomplete_rows,
+    make_plan,
+    require_unseen_rows,
+)
 
 
 def evaluate_file(
@@ -65,6 +71,9 @@ def evaluate_file(
         raise ConfigError("the model does not record the name of its target; name the column with --target")
 
     is_held_out = rows == "held_out"
+    if is_held_out:
+        require_unseen_rows(model, [file.name])
+
     site_name = _name_site(plan, file) if is_held_out and has_site_keys(plan) else ""
     recipe = model.artifact.inference_recipe
     if is_class_folder:
@@ -197,8 +206,8 @@ def _describe_overlap(model: FinishedModel, file: Path, is_held_out: bool) -> st
         return (
             "these rows were held out in the run, unless their keys have changed or a site's owner split them otherwise"
         )
-    if is_held_out and not model.has_refit:
-        return "these are the run's test rows only if this file was one site, unchanged, and the run had no DP or folds"
+    if is_held_out:
+        return "these are the run's test rows only if this file was one site, unchanged, and the run had no DP"
     return (
         "warning: the plan trains on this file, so the figures are too optimistic if the run did; try --rows held_out"
     )
