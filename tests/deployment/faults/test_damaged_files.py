@@ -20,10 +20,11 @@ import pytest
 
 from hansa.deployment import daemon
 from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.identity.files import write_private
 from hansa.deployment.node import witness
 from hansa.deployment.operations import backup, restore
 from hansa.deployment.store import Database
-from hansa.errors import HansaError, StoreError
+from hansa.errors import ConfigError, HansaError, StoreError
 from tests.deployment.faults import used_homes
 from tests.deployment.faults.file_damage import DAMAGES, flip_bit, remove, truncate
 from tests.deployment.faults.used_homes import HUB, NODE, UsedHomes
@@ -231,19 +232,25 @@ def test_lost_or_damaged_pins_are_reported_and_not_backed_up(used: UsedHomes, tm
 
     remove(file)
     assert any(f"{file} is missing" in finding.text for finding in used_homes.diagnose(home))
+    with pytest.raises(StoreError, match=r"pins\.json is missing.*restore"):
+        daemon.run_node(home, daemon.node_settings(home), pytest.fail)
+
+    write_private(file, b"{}")
+    assert not any("pins.json" in finding.text for finding in used_homes.diagnose(home))
 
 
-def test_hub_warns_before_it_replaces_lost_settings(
-    used: UsedHomes, tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_hub_does_not_start_without_its_settings(used: UsedHomes, tmp_path: Path) -> None:
     home = used.copy_to(tmp_path / "homes").folder / HUB
     remove(home / daemon.HUB_FILE)
 
-    daemon.found_federation(home, "", "", daemon.hub_settings(home))
-    assert "hub.toml is missing" in capfd.readouterr().err
+    for _ in range(2):  # a supervisor's restart must not get past the refusal
+        with pytest.raises(ConfigError, match=r"hub\.toml is missing.*restore"):
+            daemon.found_federation(home, "", "", daemon.hub_settings(home))
 
-    daemon.found_federation(home, "", "", daemon.hub_settings(home))
-    assert "hub.toml" not in capfd.readouterr().err
+    defaults = daemon.hub_settings(home)
+    (home / daemon.HUB_FILE).touch()
+    assert daemon.hub_settings(home) == defaults
+    daemon.found_federation(home, "", "", defaults)
 
 
 def test_no_run_starts_from_a_model_whose_signature_is_damaged(

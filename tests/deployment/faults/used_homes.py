@@ -76,6 +76,8 @@ aggregation = [
 privacy = {{ epsilon = 2.0 }}
 """
 QUERY = """
+aggregation = [{ name = "mean" }]
+
 [protocol]
 name = "analysis"
 query = { name = "histogram", column = "target", edges = [0.5, 1.5] }

@@ -121,7 +121,8 @@ def found_federation(home: Path, federation: str, operator: str, settings: HubSe
     concurrently on one empty home, one creates the federation and the others use it.
 
     Raises:
-        ConfigError: there is no federation and none is named, or the existing one has a different operator.
+        ConfigError: there is no federation and none is named, or the existing one has a different operator or has lost
+            its settings file.
         IdentityError: a name is invalid.
     """
     if not has_identity(home) and _create_federation(home, federation, operator or "operator", settings):
@@ -129,7 +130,7 @@ def found_federation(home: Path, federation: str, operator: str, settings: HubSe
 
     if operator:
         _require_operator(home, operator)
-    _warn_of_lost_settings(home, settings)
+    _require_settings(home)
     _write_hub_file(home, settings)
     return False
 
@@ -167,15 +168,14 @@ def _require_operator(home: Path, operator: str) -> None:
         )
 
 
-def _warn_of_lost_settings(home: Path, settings: HubSettings) -> None:
-    """Warn if a hub that has run before has no settings file, because its policy and limits return to the defaults."""
+def _require_settings(home: Path) -> None:
+    """Check that a hub that has run before still has its settings, because the defaults lack its policy and limits."""
     file = home / HUB_FILE
     if (home / LOG_FILE).exists() and not file.exists():
-        with write_logs(settings.log_format):
-            Log("hub").warning(
-                "starting with the default settings",
-                reason=f"{file} is missing, although this hub has run before; restore it from a backup, and restart",
-            )
+        raise ConfigError(
+            f"{file} is missing, although this hub has run before, so it would start without its policy and limits;"
+            " restore the file from a backup, or create an empty one to start with the default settings"
+        )
 
 
 def _write_hub_file(home: Path, settings: HubSettings) -> None:

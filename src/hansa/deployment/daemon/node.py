@@ -53,7 +53,7 @@ from hansa.deployment.machine.settings import (
 )
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.node import Node
-from hansa.deployment.operations.doctor.identity import check_pins
+from hansa.deployment.operations.doctor.identity import require_pins
 from hansa.deployment.operations.health_reporter import report_periodically
 from hansa.deployment.operations.notifications.notifier import Notifier
 from hansa.deployment.process.address import Address
@@ -217,6 +217,8 @@ async def _serve_node(
     home: Path, settings: NodeSettings, on_start: OnStart, ready: Path | None, add_span: AddSpan | None
 ) -> Ending:
     """Open the node, recover its runs, and serve until a signal or a failure."""
+    require_pins(home)
+
     log = Log("node")
     hosting = None if settings.gateway.listen is None else GATEWAY_HOSTING.load()
 
@@ -227,8 +229,6 @@ async def _serve_node(
     node = Node(home, settings, workers, log, Metrics(), add_span=add_span)
     workers.name_machine("the submitter's machine" if is_coordinator_name(node.name) else node.name)
     node.offers.settle_settings = reloader.settle
-    for finding in check_pins(node.credentials):
-        log.warning("check the pinned keys", reason=finding.text)
 
     async def announce_start(health: str, gateway: str) -> None:
         await node.connected.wait()

@@ -105,7 +105,7 @@ class Credentials:
     @property
     def pins_file(self) -> Path:
         """The file of this party's pinned keys."""
-        return self.home / _FOLDER / _PINS_FILE
+        return get_pins_file(self.home)
 
     def pins(self) -> Pins:
         """Open this party's store of pinned keys. Call it only once."""
@@ -265,6 +265,11 @@ class Credentials:
         hub = read_hub_file(self.home, dict[str, Any]) | {"addresses": self.addresses, "invitation": invitation}
         write_private(self.home / _FOLDER / _HUB_FILE, msgspec.json.encode(hub), replace=True)
         return replace(self, invitation=invitation)
+
+
+def get_pins_file(home: Path) -> Path:
+    """Return the file of a home's pinned keys."""
+    return home / _FOLDER / _PINS_FILE
 
 
 def has_identity(home: Path) -> bool:

@@ -8,12 +8,12 @@ from pathlib import Path
 
 from hansa.deployment.guard.ledger.copies import MARKER_FILE
 from hansa.deployment.identity.certificates import date
-from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.identity.credentials import Credentials, get_pins_file
 from hansa.deployment.node.witness import SEEN
 from hansa.deployment.oidc.settings import CALLBACK_PATH, OidcSettings
 from hansa.deployment.operations.doctor.diagnostic import Diagnostic
 from hansa.deployment.process.address import DEFAULT_ROUTE, Route
-from hansa.errors import HansaError
+from hansa.errors import HansaError, StoreError
 
 
 def check_certificate(credentials: Credentials) -> Diagnostic:
@@ -44,20 +44,29 @@ def check_hub_certificate(credentials: Credentials) -> Diagnostic:
 
 
 def check_pins(credentials: Credentials) -> Iterator[Diagnostic]:
-    """Yield a problem if a member's pinned keys are damaged, and a warning if a node has lost them."""
+    """Yield a problem if a member's pinned keys are damaged, or if a node has lost them."""
     try:
+        require_pins(credentials.home)
         credentials.pins()
     except HansaError as error:
         yield Diagnostic("problem", "pinned keys", str(error))
 
+
+def require_pins(home: Path) -> None:
+    """Check that a node that has pinned keys still has them.
+
+    Raises:
+        StoreError: their file is missing.
+    """
     # A node pins the hub's keys before it cosigns a checkpoint or starts a run.
-    has_pinned = any((credentials.home / name).exists() for name in (SEEN, MARKER_FILE))
-    if has_pinned and not credentials.pins_file.exists():
-        text = (
-            f"{credentials.pins_file} is missing, so this node would not notice if the keys of the hub or of another "
-            "node had been replaced; restore the file from a backup, or else the node pins the keys that it sees next"
+    has_pinned = any((home / name).exists() for name in (SEEN, MARKER_FILE))
+    file = get_pins_file(home)
+    if has_pinned and not file.exists():
+        raise StoreError(
+            f"{file} is missing, so this node would not notice if the keys of the hub or of another node had been"
+            " replaced; restore the file from a backup. To pin the keys that the node sees next instead, create it"
+            " with the content {} and access for its owner only (chmod 600)"
         )
-        yield Diagnostic("warning", "pinned keys", text)
 
 
 def check_oidc(
