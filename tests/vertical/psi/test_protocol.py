@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -13,6 +14,7 @@ import pytest
 from hypothesis import given
 
 import hansa as hs
+from hansa.core.disclosure.checker import OutputChecker
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner
 from hansa.core.message import Message
@@ -204,6 +206,21 @@ def test_malformed_message_fails_run_and_names_sender() -> None:
     for change, kind, to, pattern in cases:
         error = run_tampered(change, kind, to).error
         assert error is not None and pattern in str(error)
+
+
+@pytest.mark.parametrize("shared", [4, 5])
+def test_node_trains_only_on_min_rows_shared_people(monkeypatch: pytest.MonkeyPatch, shared: int) -> None:
+    monkeypatch.setattr(inspect.getmodule(try_simulate), "choose_checker", lambda *_: OutputChecker(5))
+    loans = [f"p{n}" for n in range(shared)] * 3
+    customers = [f"p{n}" for n in range(20)]
+    data = {
+        "guest": hs.data.arrays(np.ones((len(loans), 1)), np.arange(len(loans)) % 2, ids=loans),
+        "host": hs.data.arrays(np.ones((len(customers), 1)), None, ids=customers),
+    }
+
+    training = try_simulate(hs.Plan(AlignOnly(PSI(duplicates="guest"))), data)
+    assert (training.status == "completed") == (shared == 5)
+    assert ("min_rows = 5" in str(training.error)) == (shared == 4)
 
 
 def test_earlier_alignment_is_reused() -> None:

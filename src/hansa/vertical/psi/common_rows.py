@@ -13,12 +13,13 @@ from hansa.core.examples import Examples
 from hansa.core.party import Party
 from hansa.core.protocol import sent_by
 from hansa.core.tensor import Array
-from hansa.errors import ConfigError, DataError
+from hansa.errors import ConfigError, DataError, QuorumNotReached
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment
 from hansa.vertical.engine.preprocessing import impute_without, restore_gaps
 from hansa.vertical.engine.training_schema import get_selection
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi import shared_split, shared_validation
+from hansa.vertical.psi.ids import deduplicate, hash_ids
 from hansa.vertical.psi.protocol import PSI, align, check_intersection_size
 from hansa.vertical.psi.shared_split import SameRows, agree_on_split, confirm_same_rows
 
@@ -119,6 +120,7 @@ async def _align_and_split(me: Party, how: PSI, test: float | None, splits: bool
     if not splits:
         return await confirm_same_rows(me, alignment, how.deadline)
 
+    await _require_enough_people(me, alignment, how)
     return await agree_on_split(
         me,
         alignment,
@@ -128,6 +130,27 @@ async def _align_and_split(me: Party, how: PSI, test: float | None, splits: bool
         deadline=how.deadline,
         by_key=how.splits_by_key,
     )
+
+
+async def _require_enough_people(me: Party, alignment: Alignment, how: PSI) -> None:
+    """Apply a node's ``min_rows`` to the intersection, whatever the plan's ``min_intersection`` is.
+
+    A model or a statistic of a few people shows their values, and a party can choose its ids so that only one is shared.
+    """
+    checker = me.data.output_checker
+    rows = alignment.rows.array
+    if checker is None or len(rows) != alignment.common:  # a party without its rows cannot train anyway
+        return
+
+    # With duplicates = "guest", several aligned rows have one id.
+    id_digests = await me.compute(hash_ids, me.data.train.ids[rows], how.key)
+    first_rows = await me.compute(deduplicate, id_digests, "first")
+    if len(first_rows) < checker.min_rows:
+        raise QuorumNotReached(
+            f"the sites have fewer ids in common than [policy] min_rows = {checker.min_rows} allows",
+            party=me.name,
+            remedy="check that all sites use the same kind of id, or train on more people",
+        )
 
 
 def _check_table(me: Party, examples: Examples, *, is_training: bool, allows_host_labels: bool) -> None:
