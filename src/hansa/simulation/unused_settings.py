@@ -22,6 +22,7 @@ from hansa.data import Columns, FederatedData
 from hansa.data.federated import Packed
 from hansa.data.forms import check_options, check_support
 from hansa.data.site.bends import choose_bends
+from hansa.data.site.feature_scales import MAX_TABLE_MAGNITUDE, estimate_magnitudes, require_scaled_features
 from hansa.data.site.preparation import review_vertical_data
 from hansa.errors import ConfigError, DataError
 from hansa.plan import DataSpec, Plan
@@ -35,14 +36,10 @@ from hansa.simulation.settings import Simulation
 
 _MAX_MAGNITUDE: Final = 1e3
 """The mean absolute value of a feature above which gradient descent is likely to lose accuracy."""
-_MAX_TABLE_MAGNITUDE: Final = 1e2
-"""The same for a table, whose columns, unlike pixels, are in different units."""
 _MAX_CHECKED_PARTIES: Final = 100
 _SIMULATED_BINDING: Final = (
     'In a simulation, a binding is a table [data.sites.NAME] of the plan; give every site one, with path = "FILE".'
 )
-_SAMPLE_ROWS: Final = 200
-"""The approximate number of rows from which the features' magnitudes are estimated."""
 
 
 def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings: Simulation, size: int) -> None:
@@ -70,6 +67,7 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     texts += list_accuracy_warnings(plan.aggregation)
     texts += list_size_warnings(plan, size)
     for data in role_data.values():
+        require_scaled_features(plan, data)
         texts += _list_scale_warnings(plan, data)
         texts += list_equal_row_warnings(plan, data)
         if has_bends(plan) and not choose_bends(plan, data.recipe):
@@ -137,18 +135,17 @@ def _list_scale_warnings(plan: Plan, data: FederatedData) -> list[str]:
     request = plan.protocol.scaling_request
     is_table = "reading" in data.recipe
     is_agreed = is_table and request.standardizes
-    sample = slice(None, None, max(1, len(data.x) // _SAMPLE_ROWS))
-    columns = {}
+    magnitudes = {}
     if not is_agreed:
-        columns = {f"the column '{name}'": x for name, x in zip(data.features, data.x[sample].T, strict=False)}
+        by_feature = zip(data.features, estimate_magnitudes(data.x), strict=False)
+        magnitudes = {f"the column '{name}'": float(np.mean(magnitude)) for name, magnitude in by_feature}
 
     has_scaled_target = request.target != UNSCALED or (is_agreed and implements(plan.learner, SupportsTargetScaling))
     if is_table and not (data.classes or plan.targets) and not has_scaled_target:
-        columns["the target"] = data.y[sample]
+        magnitudes["the target"] = float(estimate_magnitudes(data.y).mean())
 
-    magnitudes = {name: np.abs(np.nan_to_num(values)).mean(dtype=np.float64) for name, values in columns.items()}
     name = max(magnitudes, key=magnitudes.__getitem__, default="")
-    if not name or magnitudes[name] <= (_MAX_TABLE_MAGNITUDE if is_table else _MAX_MAGNITUDE):
+    if not name or magnitudes[name] <= (MAX_TABLE_MAGNITUDE if is_table else _MAX_MAGNITUDE):
         return []
 
     if plan.protocol.terms().has_devices and name != "the target":
