@@ -2,9 +2,11 @@
 
 from dataclasses import replace
 
+import numpy as np
+import pandas as pd
 import pytest
 
-from hansa.deployment.machine.granting import draft_node_file
+from hansa.deployment.machine.granting import draft_node_file, find_person_columns
 from hansa.deployment.machine.settings import load_new_node_policy, load_node
 from hansa.errors import ConfigError
 
@@ -82,3 +84,28 @@ def test_invalid_dataset_is_rejected(file, data):
 def test_invalid_member_is_rejected(file, member):
     with pytest.raises(ConfigError, match="--allow"):
         draft_node_file(file, [], [member])
+
+
+ROW = np.arange(240)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("columns", "person"),
+    [
+        ({"Patient ID": 1000 + ROW // 3}, "Patient ID"),
+        ({"account_id": 5000 + ROW // 2, "customer_id": 1000 + ROW // 4}, "customer_id"),
+        ({"employee_id": 5000 + ROW % 37, "customer_id": 1000 + ROW // 4}, ""),
+        ({"patient_id": 1000 + ROW, "household": 1 + ROW * 7 % 13}, ""),
+    ],
+)
+def test_new_binding_names_a_repeating_key_as_its_person(file, columns, person):
+    pd.DataFrame({**columns, "dose": np.sin(ROW)}).to_csv("north.csv", index=False)
+    data = ["rows=north.csv"]
+
+    file.write_text(draft_node_file(file, data, [], find_person_columns(file, data)))
+    assert load_node(file).data["rows"].person == person
+
+    # An owner who has removed the line keeps that choice.
+    file.write_text(file.read_text().replace(f'person = "{person}"', ""))
+    assert find_person_columns(file, data) == {}

@@ -106,7 +106,7 @@ def node(
     from hansa.deployment import daemon
     from hansa.deployment.identity.credentials import has_identity
     from hansa.deployment.identity.files import write_private
-    from hansa.deployment.machine.granting import draft_node_file
+    from hansa.deployment.machine.granting import draft_node_file, find_person_columns
 
     # The options are checked first, so that a mistake in them does not use up the invitation.
     file = home_dir / daemon.NODE_FILE
@@ -116,8 +116,10 @@ def node(
         _join_as_node(home_dir, invitation, json)
         if is_new:
             _offer_gpus(file, json)
-        if data or allow:  # joining may have added a policy and GPUs to the file
-            edited = draft_node_file(file, data or [], allow or [])
+
+    persons = find_person_columns(file, data) if data else {}
+    if data or allow:  # joining may have added a policy and GPUs to the file
+        edited = draft_node_file(file, data or [], allow or [], persons)
 
     settings = daemon.node_settings(home_dir)
     if edited:
@@ -127,6 +129,11 @@ def node(
         submitters = ", ".join(dict.fromkeys(name.removeprefix("operator/") for name in policy.submitters))
         grant = f": {submitters} may submit runs on {', '.join(policy.data)}" if submitters and policy.data else ""
         hint(f"updated {file}{grant}")
+        for name, column in persons.items():
+            hint(
+                f"{name}: {column!r} repeats, so thresholds and epsilon count its values as people, and no model or"
+                f" query can read it; if it does not identify people, remove person from [data.{name}]"
+            )
 
         # Whoever waits for a ready file expects this process to become the node, and must learn that it cannot.
         if ready_file is None and _is_node_running(home_dir):

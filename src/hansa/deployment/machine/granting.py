@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,13 +27,14 @@ from hansa.deployment.worker.data.binding import missing_files, resolve_paths
 from hansa.errors import ConfigError
 
 
-def draft_node_file(file: Path, data: Sequence[str], allow: Sequence[str]) -> str:
+def draft_node_file(file: Path, data: Sequence[str], allow: Sequence[str], persons: Mapping[str, str] = {}) -> str:
     """Return the text of ``node.toml`` with datasets bound and submitters allowed; empty if it has them already.
 
     Args:
         file: the node's file; if it does not exist yet, the text is that of a new node.
         data: the datasets, each as ``NAME=SOURCE``, with paths relative to the working directory.
         allow: the members' names, each with or without its kind.
+        persons: the result of :func:`find_person_columns`.
 
     Raises:
         ConfigError: an option is invalid, a data file is missing, or the file has a setting that an option would undo.
@@ -53,6 +54,8 @@ def draft_node_file(file: Path, data: Sequence[str], allow: Sequence[str]) -> st
             has_dotted_keys = re.search(r"(?m)^\s*data\.", text)
             document["data"].setdefault(name, tomlkit.inline_table() if has_dotted_keys else {})
             document["data"][name]["source"] = binding.source
+            if name in persons:
+                document["data"][name]["person"] = persons[name]
 
     if settings.policy.rules:
         _require_granted(settings.policy, bindings, allow, file)
@@ -66,6 +69,25 @@ def draft_node_file(file: Path, data: Sequence[str], allow: Sequence[str]) -> st
 
     edited = tomlkit.dumps(document)
     return "" if parse(NodeSettings, edited, file) == settings else edited
+
+
+def find_person_columns(file: Path, data: Sequence[str]) -> dict[str, str]:
+    """Return the column that identifies people, for each table in ``data`` that is new to the file and has one.
+
+    Without it, five visits of one patient would pass ``min_rows = 5``, and epsilon would protect a single visit.
+    """
+    from hansa.deployment.operations.load_checks import find_person_column
+
+    bound = parse(NodeSettings, read_toml_text(file), file).data if file.exists() else {}
+    persons = {}
+    for name, binding in map(_parse_binding, data):
+        if name in bound or not binding.parsed_source.is_table or binding.source_options.get("person"):
+            continue
+
+        column = find_person_column({"source": binding.source})
+        if column:
+            persons[name] = column
+    return persons
 
 
 def _parse_binding(entry: str) -> tuple[str, Binding]:

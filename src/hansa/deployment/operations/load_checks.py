@@ -20,7 +20,7 @@ from hansa.config import registry
 from hansa.core.examples import LocalData, Shard
 from hansa.core.plurals import format_count
 from hansa.core.table.table import LinkedTable
-from hansa.data.readers.detection.identifiers import describe_identifiers
+from hansa.data.readers.detection.identifiers import describe_identifiers, find_named_person_key
 from hansa.data.site.binding import Binding
 from hansa.data.site.request import DataRequest
 from hansa.deployment.worker.data import binding, loading
@@ -67,6 +67,12 @@ def try_publish(table: Mapping[str, Any], timeout: float | None) -> LoadResult:
 def try_mapping(table: Mapping[str, Any], codebook: Mapping[str, Any], timeout: float | None) -> LoadResult:
     """Check a data binding's column mapping against its files, and against a codebook or else the binding's own."""
     return _run_in_subprocess({"mapped": table, "codebook": codebook}, timeout)
+
+
+def find_person_column(table: Mapping[str, Any]) -> str:
+    """Return the column that identifies the people of a binding's table; empty if none does, or it cannot be read."""
+    result = _run_in_subprocess({"person_of": table}, None)
+    return "" if result.failed else result.text
 
 
 def _run_in_subprocess(request: Mapping[str, Any], timeout: float | None) -> LoadResult:
@@ -136,6 +142,15 @@ def _inspect_tables(table: Mapping[str, Any]) -> list[Finding]:
     if offered is not None:
         findings += [finding for name, linked in offered.linked.items() for finding in _check_linked(name, linked)]
     return findings
+
+
+def _find_person(table: Mapping[str, Any]) -> LoadResult:
+    try:
+        offered = loading.load(binding.read(table), True, DataRequest(form="table")).table
+    except HansaError as error:
+        return _failure(_to_one_line(error))
+
+    return _success("" if offered is None else find_named_person_key(offered))
 
 
 def _check_linked(name: str, linked: LinkedTable) -> list[Finding]:
@@ -247,12 +262,14 @@ def _to_one_line(error: Exception) -> str:
 
 
 def _main() -> None:
-    """Answer the request of one of the ``try_`` functions on the standard input."""
+    """Answer the request of :func:`_run_in_subprocess` on the standard input."""
     request = json.load(sys.stdin)
     if "code" in request:
         result = _import(request["code"], request["folder"])
     elif "published" in request:
         result = _check_published_names(request["published"])
+    elif "person_of" in request:
+        result = _find_person(request["person_of"])
     elif "mapped" in request:
         result = _check_mapping(request["mapped"], request["codebook"])
     else:

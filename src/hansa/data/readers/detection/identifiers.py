@@ -318,6 +318,23 @@ def is_person_key(table: Table, name: str) -> bool:
     return name in keys and all(Grouping(columns[key][0]).determines(columns[name][0]) for key in keys)
 
 
+def find_named_person_key(table: Table) -> str:
+    """Return the repeating column whose name shows that it identifies people; empty if there is none, or it is ambiguous."""
+    columns = _read_columns(table)
+    keys_by_values = find_repeated_keys(columns, target=table.target)
+
+    # A bare word, such as "household" or "subject", may also name a count or a category.
+    named = [
+        name
+        for name in _list_person_keys(table, columns)
+        if is_named(PERSON_KEY, name) and (is_named(KEY, name) or name in keys_by_values) and name != table.target
+    ]
+
+    # A customer's key keeps that of each account together, whereas a clerk's does neither.
+    groupings = [Grouping(columns[name][0]) for name in named]
+    return next((name for name in named if all(key.determines(columns[name][0]) for key in groupings)), "")
+
+
 def _read_columns(table: Table) -> SiteColumns:
     """Parse the columns that may be identifiers, or be evidence of one."""
     rows = np.arange(min(len(table), _MAX_ROWS))
