@@ -137,7 +137,7 @@ def test_rows_are_left_out_for_the_first_reason_that_applies():
 
 
 def test_counts_cover_the_sites_that_remain_after_a_dropout():
-    plan = hs.Plan(Analysis(query=Statistics(("age",)), quorum=0.5, deadline=5.0))
+    plan = hs.Plan(Analysis(query=Statistics(("age",)), quorum=0.5, deadline=5.0), aggregation=hs.mean())
     faults = FaultPlan(crashes=(Crash("south", at=1.0),), delay=(0.6, 0.6))
     run = hs.simulate(plan, hs.data.load(draw_sites()), faults=faults).raise_if_failed()
 
@@ -165,7 +165,7 @@ def test_number_of_missing_values_is_no_secret(aggregation):
 
 
 def test_server_of_a_plain_sum_sees_no_small_cohort_and_nothing_that_reveals_it():
-    plan = hs.Plan(Analysis(query=Attrition()), cohort={"recorded": "age IS NOT NULL"})
+    plan = hs.Plan(Analysis(query=Attrition()), aggregation=hs.mean(), cohort={"recorded": "age IS NOT NULL"})
     run = hs.simulate(plan, with_gaps({"age": 197}), record=("server",))
     sent = {number for message in run.view("server").of(Contribution) for number in message.delta.array.tolist()}
     assert 200 in sent and not sent & {3, 197}
@@ -205,7 +205,7 @@ def test_many_rows_of_one_person_are_a_small_cohort():
 
 
 def test_noisy_answer_has_a_remark_in_place_of_counts():
-    plan = hs.Plan(Analysis(query=Histogram("x", (0.0,)), record_level_dp=RecordLevelDP(epsilon=1.0)))
+    plan = hs.Plan(Analysis(query=Histogram("x", (0.0,)), record_level_dp=RecordLevelDP(epsilon=1.0)), aggregation=hs.mean())
     run = hs.simulate(plan, hs.data.load(draw_sites()), record=("server",))
     assert run.results["server"].accounting is UNSET
     assert "not counted" in run.results["server"].sentences[-1]
