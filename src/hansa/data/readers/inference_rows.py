@@ -37,6 +37,7 @@ import numpy.typing as npt
 
 from hansa.config import schema
 from hansa.config.source_strings import Source, find_scheme
+from hansa.core.study.embeddings import find_embedded_column
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.codebook import EMPTY_ENTRY
@@ -47,7 +48,7 @@ from hansa.data.readers.csv import CsvDialect
 from hansa.data.readers.derived.embeddings import embed_new_rows, reads_images
 from hansa.data.readers.derived.optional_columns import add_empty_columns
 from hansa.data.readers.derived.variables import derive_new_rows, get_recorded_study, list_input_columns
-from hansa.data.readers.encoding.recipe import parse_new_rows
+from hansa.data.readers.encoding.recipe import ParsedRows, parse_new_rows
 from hansa.data.readers.formats.files import detect_scheme, read_new_rows
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.records import RECORDS_NAME, find_records, read_records
@@ -125,7 +126,8 @@ def read(
         may_skip: whether a row with an empty cell that cannot be filled is left out, rather than an error.
 
     Raises:
-        DataError: the table is unreadable, lacks a column, or holds a value that the recipe cannot encode.
+        DataError: the table is unreadable, lacks a column, holds a value that the recipe cannot encode, or has several
+            rows and a column of which the model knows no value.
     """
     if "embeddings" in recipe and holds_images(source):
         table, with_variables = _read_images(source, recipe)
@@ -143,6 +145,8 @@ def read(
         with_variables, is_readable = embed_new_rows(with_variables, recipe, options, find_folder(source), name)
 
     parsed = parse_new_rows(with_variables, options, recipe["columns"], name)
+    require_known_columns(parsed, recipe)
+
     rows = parsed.find_usable_rows()
     rows = rows[is_readable[rows]]
     if strict or not may_skip:
@@ -157,6 +161,15 @@ def read(
         report_unknown(unknown, strict)
 
     return table, standardize(x, recipe, float64), rows
+
+
+def require_known_columns(parsed: ParsedRows, recipe: Mapping[str, Any]) -> None:
+    """Raise a :class:`DataError` if a table has several rows, and the model knows no value of one of its columns."""
+    # The features of an image or a text are empty if it cannot be read, which has a message of its own.
+    embedded = [name for name in recipe["columns"] if find_embedded_column(name, recipe.get("embeddings", ()))]
+
+    all_rows = np.arange(len(parsed.provenance.origins))
+    parsed.require_known_columns(all_rows, recipe.get("complete", ()), exempt={*recipe.get("optional", ()), *embedded})
 
 
 def find_folder(source: Any) -> Path:

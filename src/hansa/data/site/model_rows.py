@@ -55,7 +55,8 @@ def encode_for_models(data: FederatedData, signatures: Sequence[str]) -> tuple[l
     Each result has the rows that all the models can score, on their side of the split.
 
     Raises:
-        DataError: the data is no table, lacks one of a model's columns, or has no row that the models can score.
+        DataError: the data is no table, lacks one of a model's columns, holds no value of one that the model knows, or has
+            no row that the models can score.
     """
     table, labelled = _read_tables(data)
     assert isinstance(data, Packed)
@@ -162,6 +163,8 @@ def _encode_features(table: Table, data: Packed, signature: Signature) -> tuple[
 
     options = inference_rows.ignore_separators(inference_rows.get_inference_options(recipe))
     parsed = parse_new_rows(cells, options, recipe["columns"], _NAME)
+    inference_rows.require_known_columns(parsed, recipe)
+
     rows = parsed.find_usable_rows()
     features = parsed.encode(rows, standardized="mean" in recipe)
     features = inference_rows.standardize(features, recipe, float64=signature.dtype != "float32")

@@ -74,7 +74,8 @@ class NewRows:
 
     Raises:
         ConfigError: the plan names a feature selection.
-        DataError: the hosts differ from the training's, or the table lacks a column that the model needs.
+        DataError: the hosts differ from the training's, or the table lacks a column that the model needs, or holds no
+            value of one that the model knows.
     """
 
     def __init__(self, me: Party, trained_on: TrainedOn, *, accepts_nan: bool) -> None:
@@ -112,6 +113,7 @@ class NewRows:
             raise DataError(
                 f"missing=drop removes every row of '{me.name}'; fill the gaps, or load it with missing=mean"
             )
+        self._require_known_columns()
 
     def read_request(self, records: Sequence[Mapping[str, Any]], ids: Array) -> NewRows:
         """Return the rows of a request, which are read and selected as if they were the party's table.
@@ -150,15 +152,25 @@ class NewRows:
         request._parsed = parsed
         request._is_unscaled = True
         request._has_warned = True  # the answer has the warning instead
+        request._require_known_columns()
         return request
+
+    def _require_known_columns(self) -> None:
+        """Raise a ``DataError`` if there are several rows, and the model knows no value of one of their columns."""
+        if self._parsed is not None:
+            self._parsed.require_known_columns(self.positions, self._list_complete_columns(self._parsed))
+
+    def _list_complete_columns(self, parsed: ParsedRows) -> Sequence[str]:
+        """Return the columns that had no empty cell in training, as far as the model tells."""
+        fitted = self._trained_on.preprocessor
+        return fitted.columns if fitted is not None and parsed.options.missing == "error" else ()
 
     def describe_unknown(self, rows: Array) -> str:
         """Describe the values of some of these rows that the training did not see; empty if there are none."""
-        fitted = self._trained_on.preprocessor
-        if self._parsed is None or fitted is None:
+        if self._parsed is None:
             return ""
 
-        complete_columns = fitted.columns if self._parsed.options.missing == "error" else ()
+        complete_columns = self._list_complete_columns(self._parsed)
         return self._parsed.describe_unknown(np.unique(self.positions[rows]), complete_columns)
 
     def require_numbers(self) -> None:

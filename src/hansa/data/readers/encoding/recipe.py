@@ -8,9 +8,9 @@ encodes one that a run leaves out.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, final
+from typing import Any, Final, final
 
 import numpy as np
 
@@ -38,6 +38,10 @@ from hansa.data.readers.table_evidence import attach_evidence, require_recorded_
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.time_units import TIME_UNITS
 from hansa.errors import DataError, join_names, nearest
+
+_MIN_ROWS_TO_JUDGE: Final = 2
+"""A single unknown value cannot tell a new category from another coding."""
+_MAX_QUOTED_VALUES: Final = 8
 
 
 def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], options: TableOptions) -> dict[str, Any]:
@@ -138,6 +142,67 @@ class ParsedRows:
 
         return {name: mask for name, mask in masks.items() if mask.any()}
 
+    def require_known_columns(
+        self, rows: Rows, complete_columns: Collection[str] = (), exempt: Collection[str] = ()
+    ) -> None:
+        """Reject several rows if the model knows no value of a column in any of them.
+
+        One new category says little about a table. But if all values are new, the column is coded differently or was lost
+        in an export, and every prediction would silently ignore it.
+
+        Args:
+            rows: the sorted indices of the rows to judge, including those that would be skipped.
+            complete_columns: the numeric columns that had no empty cell in training.
+            exempt: the columns that may be empty in all rows.
+
+        Raises:
+            DataError: a column holds only unknown categories, or only empty cells that the model does not know.
+        """
+        if len(rows) < _MIN_ROWS_TO_JUDGE:
+            return
+
+        for whole_column in self.columns:
+            column = whole_column if len(rows) == len(whole_column.absent) else whole_column.select(rows)
+            if not column.absent.all():
+                self._require_known_category(column)
+            elif column.name not in exempt and not self._knows_empty_cells(column, complete_columns):
+                known = self._list_categories(column)
+                expected = f"one of {_quote(known)}" if known else "a number"
+                raise DataError(
+                    f"{self.name}: column '{column.name}' is empty in all {len(rows):,} rows, but the model expects"
+                    f" {expected}; fill it in, or train a model without it"
+                )
+
+    def _list_categories(self, column: Column) -> list[str]:
+        """Return the categories that the model knows, apart from that of an empty cell."""
+        categories = label_declared(self.options.codebook[column.name].categories, self.options.spelling)
+        return [category for category in categories if category != MISSING_CATEGORY]
+
+    def _knows_empty_cells(self, column: Column, complete_columns: Collection[str]) -> bool:
+        """Return whether a row without a value gets a prediction, and the training may have had such rows."""
+        categories = self.options.codebook[column.name].categories
+        if self._skips_missing(column):
+            return False
+        return MISSING_CATEGORY in categories if categories else column.name not in complete_columns
+
+    def _require_known_category(self, column: Column) -> None:
+        """Reject a categorical column whose values are all new. Empty cells, even if known, say nothing about its coding."""
+        known = self._list_categories(column)
+        if column.numbers is not None or not known:
+            return
+
+        codes, categories = self._index_categories(column)
+        is_unknown = codes == len(categories)
+        has_value = ~column.absent
+
+        # Among empty cells that the model knows, a single value is just a new category.
+        if is_unknown[has_value].all() and is_unknown.sum() >= _MIN_ROWS_TO_JUDGE:
+            seen = dict.fromkeys(column.strings[row] for row in np.flatnonzero(has_value).tolist())
+            raise DataError(
+                f"{self.name}: the model knows no value of column '{column.name}', which holds {_quote(seen)}; recode"
+                f" it to the values of the training, which are {_quote(known)}"
+            )
+
     def describe_unknown(
         self, rows: Rows, complete_columns: Collection[str] = (), embedded: Collection[str] = ()
     ) -> str:
@@ -182,6 +247,10 @@ class ParsedRows:
             raise DataError(f"{self.name}: {error}") from None
 
         return x
+
+
+def _quote(values: Iterable[str]) -> str:
+    return join_names((repr(value[:60]) for value in values), _MAX_QUOTED_VALUES)
 
 
 def format_unknown(counts: Mapping[str, int], *, n_affected: int, n_rows: int, example: str, origin: str) -> str:
