@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -51,6 +51,7 @@ from hansa.data.read_report import Loaded, ReadReport
 from hansa.data.readers import parquet_streaming
 from hansa.data.readers.detection.record import get_formats, require_common_units
 from hansa.data.site.group_persons import count_groups_as_persons
+from hansa.data.site.listed_columns import ListedColumn, explain_unmatched, match_columns
 from hansa.data.site.plan_source import use_pinned_tokenizer
 from hansa.data.site.preparation import split_and_convert
 from hansa.data.site.reading import adapt_to_survey
@@ -61,7 +62,7 @@ from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import DataSpec, Plan
 from hansa.plan.data_spec import parse_role_sources
 from hansa.plan.plan import pin_checkpoints
-from hansa.plan.preparation import AUTO, MODEL_SETTINGS, get_stated_options, is_vertical, list_names
+from hansa.plan.preparation import AUTO, MODEL_SETTINGS, get_stated_options, is_vertical
 from hansa.plan.queries import trains_and_queries
 from hansa.simulation.settings import Simulation
 
@@ -371,8 +372,9 @@ def apply_study(plan: Plan, data: FederatedData) -> FederatedData:
     if stated and not data.origin.study.options:
         raise DataError(f"[preparation] {stated[0]} needs a table source, such as csv: or a data frame; remove it")
 
-    if data.origin.tables is not None:
-        _require_prepared_columns(plan, map(data.origin.tables, range(min(len(data), MAX_SITES))))
+    listed = DataRequest.of(plan).listed_columns
+    if listed and data.origin.tables is not None:
+        _require_listed_columns([(listed, data.origin.tables(site)) for site in range(min(len(data), MAX_SITES))])
     return data
 
 
@@ -389,25 +391,25 @@ def _list_stated_preparation(plan: Plan) -> list[str]:
 def prepare_roles(plan: Plan, role_data: Mapping[str, FederatedData]) -> dict[str, FederatedData]:
     """Return the data of a vertical plan's roles, each with its modelling options, and any other data unchanged."""
     prepared = dict(role_data)
-    tables = []
+    sites = []
     for role, data in role_data.items():
         if isinstance(data, Columns) and is_vertical(plan.protocol):
-            prepared[role] = prepare_for(data, DataRequest.of(plan, role).study, WITHOUT_DP)
-            tables += [data.table(party).raw for party in range(len(data))]
+            request = DataRequest.of(plan, role)
+            prepared[role] = prepare_for(data, request.study, WITHOUT_DP)
+            if request.listed_columns:
+                sources = [data.table(party).raw for party in range(len(data))]
+                sites += [(request.listed_columns, raw.get_table()) for raw in sources if raw.has_table]
 
-    if tables:
-        _require_prepared_columns(plan, (raw.get_table() for raw in tables if raw.has_table))
+    _require_listed_columns(sites)
     return prepared
 
 
-def _require_prepared_columns(plan: Plan, tables: Iterable[Table]) -> None:
-    """Reject a name in ``[preparation]`` that no site has. One site may lack a column that the others drop."""
-    names = [name for option in ("drop", "encode", "dates") for name in list_names(plan.preparation.get(option, ()))]
-    if names:
-        columns = {fold_name(column): column for table in tables for column in (*table.names, *table.omitted)}
-        for name in names:
-            if fold_name(name) not in columns and plan.study.find_variable(name) is None:
-                raise DataError(f"[preparation] no site has the column '{name}'; {nearest(name, columns.values())}")
+def _require_listed_columns(sites: Sequence[tuple[Sequence[ListedColumn], Table]]) -> None:
+    """Merge the sites' reports as a hub does, given the columns that the plan lists for each site, and its table."""
+    reports = [match_columns(listed, table) for listed, table in sites]
+    reason = explain_unmatched(reports, {name for _, table in sites for name in table.names})
+    if reason:
+        raise DataError(reason)
 
 
 def _choose_study(plan: Plan, data: FederatedData) -> Study:

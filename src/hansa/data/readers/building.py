@@ -15,14 +15,13 @@ from hansa.data.read_report import Loaded, ReadReport
 from hansa.data.readers.derived.embeddings import digest_files
 from hansa.data.readers.derived.mapping import apply_mapping, get_mapped_options
 from hansa.data.readers.derived.party_options import add_planned_columns, check_other_ids
-from hansa.data.readers.derived.plan_options import warn_of_misspelled_drops
 from hansa.data.readers.derived.study_table import build_with_study
 from hansa.data.readers.derived.variables import get_source_options
 from hansa.data.readers.detection.names import align_columns
 from hansa.data.readers.raw_source import RawSource
 from hansa.data.readers.raw_table import RawTable, concatenate_tables, describe_different_columns
 from hansa.data.readers.row_screening import hash_source_persons, screen_cells, screen_table
-from hansa.data.readers.table import build_prepared, list_feature_columns, prepare
+from hansa.data.readers.table import build_prepared, prepare
 from hansa.data.readers.table_digest import order_and_digest
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
@@ -160,7 +159,6 @@ def _join_and_encode(raw: RawSource, encoding: _Encoding, report: ReadReport) ->
         columns = tuple(table.columns)
         options = add_planned_columns(options, columns)
         table, source_options = prepare(table, add_planned_columns(source_options, columns))
-        warn_of_misspelled_drops(options.planned.drop, list_feature_columns(table, source_options), columns)
 
     if options.study == Study() or context.for_query:
         dataset = build_prepared(table, source_options, raw.name, test_rows, context)

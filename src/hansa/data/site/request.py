@@ -15,6 +15,7 @@ from hansa.core.table.column_survey import PrivateSetup
 from hansa.data.federated import FederatedData
 from hansa.data.forms import Form, choose_form
 from hansa.data.lazy.choice import reads_lazily
+from hansa.data.site.listed_columns import ListedColumn, list_columns
 from hansa.plan import Plan
 from hansa.plan.preparation import (
     AUTO,
@@ -22,7 +23,9 @@ from hansa.plan.preparation import (
     get_split_settings,
     has_site_keys,
     is_vertical,
+    list_names,
     prepares_examples,
+    read_source_options,
     resolve_options,
 )
 from hansa.plan.queries import trains_and_queries
@@ -61,6 +64,7 @@ class DataRequest:
         surveys: whether the data is read for that setup's survey, because the codebook is yet to be learned.
         site: the site's name, if the rows' keys include it; otherwise empty.
         uses_stand_ins: whether no pinned backbone or tokenizer may run, because the owner has yet to approve the plan.
+        listed_columns: the columns in the plan's modelling options that a site may lack, but not all sites.
     """
 
     study: Study = field(default=Study())
@@ -87,6 +91,7 @@ class DataRequest:
     follows_source: bool = False
     site: str = ""
     subgroup_column: str = ""
+    listed_columns: tuple[ListedColumn, ...] = ()
 
     @staticmethod
     def of(plan: Plan, role: str = "", party: str = "") -> DataRequest:
@@ -101,7 +106,10 @@ class DataRequest:
         """
         request = DataRequest._of_plan(plan)
         if role and is_vertical(plan.protocol):
-            request = replace(request, study=_make_party_study(plan, role, party))
+            study = _make_party_study(plan, role, party)
+            request = replace(request, study=study)
+            if request.form != "source":  # a prediction reads the columns that its model names
+                request = replace(request, listed_columns=list_columns(dict(study.options), study))
         if has_site_keys(plan):
             request = replace(request, site=party)
         return request
@@ -147,6 +155,12 @@ class DataRequest:
             request = replace(request, task=_find_task(plan.learner))
 
         options = resolve_options(plan)
+        if not request.model_signature:  # a finished model names its own columns
+            # The resolved `drop` may also hold the target of the plan's source, which no site needs to have.
+            stated = (read_source_options(plan.data), plan.preparation)
+            dropped = [name for each in stated for name in list_names(each.get("drop", ()))]
+            request = replace(request, listed_columns=list_columns(options | {"drop": dropped}, plan.study))
+
         source_choices = list_source_choices(plan)
         if source_choices:
             options[SOURCE_CHOICES] = source_choices

@@ -32,6 +32,7 @@ from hansa.data.signature.from_schema import (
 )
 from hansa.data.signature.site_features import find_site_features
 from hansa.data.signature.site_values import SiteValues
+from hansa.data.site.listed_columns import explain_unmatched
 from hansa.data.train_test_split import get_split_column
 from hansa.deployment.hub import private_setup
 from hansa.deployment.hub.resuming import history
@@ -92,10 +93,17 @@ def compare_data(
                 reason = explain_unapplied(printable(name, 80))
             return Outcome(None, None, dict.fromkeys(shapes, reason))
 
+    schemas = list_site_schemas(run_events, record, seats)
+
+    # A party that has yet to accept may have the column, and so may one that a resumed run has lost.
+    if is_final and previous is None:
+        known = {printable(name) for schema in schemas.values() for name in schema.names.names if name}
+        reason = explain_unmatched((shape.matches for shape in shapes.values()), known)
+        if reason:
+            return Outcome(None, None, dict.fromkeys(shapes, reason))
+
     if is_vertical:  # each party has other columns
         return Outcome(None, None, newcomer_mismatches)
-
-    schemas = list_site_schemas(run_events, record, seats)
 
     # A party that has yet to accept may hold the value that so far only one site has.
     named_sites = find_site_features(schemas) if is_final else {}

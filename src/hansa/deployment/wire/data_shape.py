@@ -69,6 +69,8 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             and queries.
         absent: those of the plan's ``optional_columns`` that the party lacks, as the plan spells them. In a vertical run,
             the criteria and variables that it leaves to other parties.
+        matches: for each column that the plan lists in an option such as ``drop``: the option, the column, and whether the
+            party has it; see :mod:`hansa.data.site.listed_columns`.
     """
 
     features: Annotated[tuple[Side, ...], msgspec.Meta(max_length=_MAX_DIMENSIONS)]
@@ -82,10 +84,11 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     units: Annotated[tuple[tuple[ShortDigest, ShortDigest], ...], msgspec.Meta(max_length=MAX_CODES)] = ()
     reading: ShortDigest | msgspec.UnsetType = msgspec.UNSET
     absent: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_CODES)] | msgspec.UnsetType = msgspec.UNSET
+    matches: Annotated[tuple[tuple[str, str, bool], ...], msgspec.Meta(max_length=MAX_CODES)] = ()
 
     def without_spelling(self) -> DataShape:
         """Return the shape without the fields that only the hub's comparison needs."""
-        return msgspec.structs.replace(self, folded="", units=(), absent=msgspec.UNSET)
+        return msgspec.structs.replace(self, folded="", units=(), absent=msgspec.UNSET, matches=())
 
     def without_encoding(self) -> DataShape:
         """Return the shape without the numbers and digests that depend on the columns, levels and classes."""

@@ -28,7 +28,7 @@ from hansa.data.option_values import parse_list
 from hansa.data.readers.shared_options import parse_table_options
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.train_test_split import get_split_column
-from hansa.errors import DataError, find_closest
+from hansa.errors import DataError
 from hansa.plan.source_choices import SOURCE_CHOICES
 
 _APPLIED_LATER: Final = ("split_key", "dates")
@@ -164,18 +164,3 @@ def list_empty_dates(study: Study, table: Table, features: Sequence[str], *, is_
                 " parse_dates, or correct the plan"
             )
     return without_dates
-
-
-def warn_of_misspelled_drops(dropped: Sequence[str], features: Sequence[str], columns: Sequence[str]) -> None:
-    """Warn if the plan drops a column that this table lacks, and whose name resembles that of a feature.
-
-    The absence itself is no error, because the column may exist only at other sites.
-    """
-    known = {fold(column) for column in columns}
-    for name in dropped:
-        if fold(name) in known:
-            continue
-
-        closest = find_closest(name, features)
-        if closest:
-            warnings.warn(f"the plan drops '{name}', which this table lacks; '{closest}' stays a feature", stacklevel=2)

@@ -35,7 +35,7 @@ from hansa.data.readers.cells.typed import NumberCells, take_cells
 from hansa.data.readers.column_source import Column
 from hansa.data.readers.derived import embeddings, private_cohort, row_keys, stand_ins
 from hansa.data.readers.derived.cells import restrict_format, to_cells
-from hansa.data.readers.derived.plan_options import apply_plan_options, list_empty_dates, warn_of_misspelled_drops
+from hansa.data.readers.derived.plan_options import apply_plan_options, list_empty_dates
 from hansa.data.readers.derived.variables import record_variables
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY, parse_column
 from hansa.data.readers.encoding.labels import encode_labels, select_labelled
@@ -107,7 +107,6 @@ def _build_dataset(
     source_features = ["path"] if folders.are_class_folders else list_feature_columns(table, source_options)
     offered = _list_features(study, extended, source_features, targets or [target])
     all_features = [name for name in offered if name not in (*options.drop, *_list_other_roles(options))]
-    warn_of_misspelled_drops(options.drop, all_features, [*extended.names, *extended.omitted])
 
     # A backbone's features need neither screening nor a private setup, so they join the table just before it is encoded.
     to_embed = embeddings.find_embedded(study, extended, all_features)

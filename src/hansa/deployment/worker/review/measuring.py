@@ -15,7 +15,7 @@ from hansa.core.study import Definition, restrict_study
 from hansa.core.study.definitions import fold_name
 from hansa.core.study.embeddings import collapse_features
 from hansa.core.study.faults import find_study_faults
-from hansa.core.table import Reading
+from hansa.core.table import Reading, Table
 from hansa.core.table.reading import classify_numeric_columns
 from hansa.data import FederatedData
 from hansa.data.folds import hold_out
@@ -24,6 +24,7 @@ from hansa.data.neighbours import find_dependence, format_declarations
 from hansa.data.readers.detection.record import get_units
 from hansa.data.signature.site_schema import omit_levels
 from hansa.data.site.binding import Binding
+from hansa.data.site.listed_columns import match_columns
 from hansa.data.site.preparation import PreparedSite
 from hansa.data.site.request import AS_BOUND, DataRequest
 from hansa.data.site.sharing import add_constants, describe_shared, explain_omitted_levels, find_omitted_levels
@@ -138,6 +139,7 @@ def measure(
     if declared_only:
         _require_declarations(data)
     measured = _add_faults(_measure_for_training(site, entries), site, entries)
+    measured = _add_column_matches(measured, site)
     if for_queries is not None:
         measured = _combine(measured, for_queries)
 
@@ -151,17 +153,29 @@ def _add_faults(measured: Measured, site: PreparedSite, entries: Mapping[str, An
     if not (study.cohort or study.variables) or site.request.dp_unit:  # the noise would not cover them
         return measured
 
-    if study.is_vertical:
-        table = site.find_party_table()
-    else:
-        tables = site.divided.origin.tables
-        table = None if tables is None else tables(site.index)
+    table = _find_source_table(site)
     if table is None:
         return measured
 
     min_people = output_checks.read_min_rows(entries)
     faults = find_study_faults(restrict_study(study, table), table.hide_auxiliary(), min_people=min_people)
     return structs.replace(measured, shape=add_faults(measured.shape, faults))
+
+
+def _find_source_table(site: PreparedSite) -> Table | None:
+    """Return this party's table before the plan's cohort and variables apply; None if its data is no table."""
+    party_table = site.find_party_table()
+    tables = site.divided.origin.tables
+    return party_table if party_table is not None or tables is None else tables(site.index)
+
+
+def _add_column_matches(measured: Measured, site: PreparedSite) -> Measured:
+    """Return the measurements with those of the plan's listed columns that this party has, for the hub to merge."""
+    listed = site.request.listed_columns
+    table = _find_source_table(site) if listed else None
+    if table is None:
+        return measured
+    return structs.replace(measured, shape=structs.replace(measured.shape, matches=match_columns(listed, table)))
 
 
 def _add_absent_columns(measured: Measured, site: PreparedSite) -> Measured:
