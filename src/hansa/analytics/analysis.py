@@ -42,6 +42,7 @@ from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import ExactSum, find_clip_norm, is_noisy, require_linear
 from hansa.analytics import planned_rows
+from hansa.analytics.accounting.near_totals import hide_near_totals
 from hansa.analytics.agreed_codes import CodeAgreement, read_as_codes
 from hansa.analytics.compound.query import CompoundQuery
 from hansa.analytics.disclosure import output_checks
@@ -150,7 +151,7 @@ class Analysis(Protocol):
       its table do not reveal one (complementary suppression). A regression or PCA is refused if a variable
       singles out so few rows, alone or with other flags; see ``rare_terms``.
     - An exact answer has an :class:`~hansa.analytics.Accounting` of its rows and sites, and a remark on each label of the plan
-      that some party lacks. The numbers of excluded rows and of missing values are no secret.
+      that some party lacks. It counts no exclusion or missing value of fewer than ``min_rows`` people.
     - With ``mean()``, where the server sees local sums, each party applies these rules to its own rows, and sends zeros for
       what fails. The query fails if fewer than the quorum withheld nothing. For a regression a party needs 10 rows per
       coefficient, because with fewer the sums of a few rounds can be solved for the rows.
@@ -487,6 +488,8 @@ class Analysis(Protocol):
         outcome = outcome._replace(answer=drop_exact(outcome.answer))
         answer, footprints = protect_near_sums(outcome, self.min_rows, earlier)
         answer = add_empty_lines(answer)
+        if not setup.has_noise:
+            answer = hide_near_totals(answer, self.min_rows)
         return Outcome(_qualify_answer(answer, aggregation, dropouts=len(clients) - len(parties)), footprints)
 
     async def _run_rounds(

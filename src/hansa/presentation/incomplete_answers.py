@@ -10,7 +10,7 @@ from hansa.errors import join_names
 
 INCOMPLETE: Final = "The answer is incomplete"
 """The start of such a remark."""
-_OMISSION: Final = re.compile(r"\d+ (?:person is|people are) left out|is left out for| is not adjusted for ")
+_OMISSION: Final = re.compile(r"(?:person is|people are) left out|is left out for| is not adjusted for ")
 
 
 def select_gaps(remarks: Iterable[str]) -> list[str]:
@@ -21,7 +21,7 @@ def select_gaps(remarks: Iterable[str]) -> list[str]:
 def states_omission(remark: str) -> bool:
     """Return whether a remark says which sites, people or covariates an estimate lacks.
 
-    >>> states_omission("2 people are left out of this model for an extreme or rare value of troponin.")
+    >>> states_omission("Some people are left out of this model for an extreme value of troponin.")
     True
     """
     return remark.startswith(INCOMPLETE) or _OMISSION.search(remark) is not None

@@ -116,7 +116,7 @@ def test_a_dropped_column_must_exist_at_some_site():
     sites = hs.data.load({"north": VISITS.assign(xyz="x"), "south": VISITS})
     assert assign_for_plan(plan_trees(drop=["mrn", "xyz"]), sites)["client"].features == ("patient", "dose", "rare")
 
-    with pytest.raises(DataError, match="no site has the column 'doze'.*did you mean 'dose'"):
+    with pytest.raises(DataError, match=r"no site has the column 'doze'.*did you mean 'dose'"):
         assign_for_plan(plan_trees(drop=["mrn", "xyz", "doze"]), sites)
 
 

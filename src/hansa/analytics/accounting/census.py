@@ -18,7 +18,8 @@ from msgspec.structs import replace
 
 from hansa.analytics.accounting.absent_labels import PlanLabel, flag_absent_labels, list_absent_labels, match_labels
 from hansa.analytics.accounting.coding_doubts import CodingCheck
-from hansa.analytics.accounting.row_counts import READ, USED, RowCounts, RowFlow
+from hansa.analytics.accounting.merged_steps import Diagram, Step, merge_small_steps
+from hansa.analytics.accounting.row_counts import READ, USED, ZERO_WEIGHT, RowCounts, RowFlow
 from hansa.analytics.disclosure.absent_people import AT_ABSENT_SITE, read_absent_people
 from hansa.analytics.query import Sums
 from hansa.analytics.row_selection import RowSelection
@@ -129,8 +130,35 @@ class Census:
         by_slot[position] = counts
         return by_slot
 
-    def read_counts(self, total: Sums, rules: Criteria) -> Array:
-        """Return the counts that may be shown, with NaN for the others; shape (slots, steps)."""
+    def read_diagram(self, total: Sums, rules: Criteria) -> Diagram:
+        """Return the counts that may be shown, with small steps merged, and with NaN for what is withheld."""
+        rows = self._read_rows(total, rules)
+        people = rows if self.is_noisy else np.rint(total[_PEOPLE])
+
+        steps = []
+        for position, name in enumerate(self.flow.criteria, start=self.flow.criteria_positions.start):
+            steps.append(Step((name,), (), rows[:, position], people[:, position]))
+
+        absent = read_absent_people(total)
+        if absent.sites and self.slots == 1:
+            # Beside few used rows, the count would tell a cohort of one person from an empty one.
+            absent_rows = np.where(np.isnan(rows[:, USED]), np.nan, absent.rows)
+            steps.append(Step((), (AT_ABSENT_SITE,), absent_rows, np.array([absent.people])))
+
+        for position, reason in enumerate(self.flow.reasons, start=self.flow.reason_positions.start):
+            if reason != ZERO_WEIGHT or rows[:, position].any():  # most tables have no weights, and so no such step
+                steps.append(Step((), (reason,), rows[:, position], people[:, position]))
+
+        diagram = Diagram(rows[:, READ], steps, rows[:, USED])
+        if self.is_noisy:
+            return diagram
+
+        n_shared = len(self.flow.criteria) - self.flow.selections
+        has_repeated_people = bool((people < rows).any())
+        return merge_small_steps(diagram, n_shared, rules.min_rows, has_repeated_people=has_repeated_people)
+
+    def _read_rows(self, total: Sums, rules: Criteria) -> Array:
+        """Return the rows of each step, with NaN where they would reveal a small cohort; shape (slots, steps)."""
         rows = np.rint(total[_ROWS])
         if self.is_noisy:
             # No query with a noisy census leaves rows out, so these counts are pure noise.
@@ -146,29 +174,37 @@ class Census:
 
     def build_accounting(self, total: Sums, rules: Criteria, sites: int) -> Accounting:
         """Return the accounting, from the sums of this many sites. It has the people even if it withholds the rows."""
-        pooled = self.read_counts(total, rules).sum(axis=0)
-        counts = [None if np.isnan(count) else int(count) for count in pooled]
+        diagram = self.read_diagram(total, rules)
 
-        excluded = map(Exclusion, self.flow.criteria, counts[self.flow.criteria_positions], strict=True)
-        left_out = list(map(Exclusion, self.flow.reasons, counts[self.flow.reason_positions], strict=True))
-        absent = read_absent_people(total)
-        if absent.sites:
-            # Beside few used rows, the count would tell a cohort of one person from an empty one.
-            left_out.insert(0, Exclusion(AT_ABSENT_SITE, None if counts[USED] is None else absent.rows))
+        excluded = []
+        left_out = []
+        for step in diagram.steps:
+            rows = _add_slots(step.rows)
+            if step.criteria and (rows != 0 or rules.min_rows <= 1):
+                excluded.append(Exclusion(step.criteria[0], rows, step.criteria[1:], step.reasons))
+            elif rows != 0:
+                left_out.append(Exclusion(step.reasons[0], rows, further_reasons=step.reasons[1:]))
 
         people = round(total[_PEOPLE][:, USED].sum())
         has_repeated_people = people < round(total[_ROWS][:, USED].sum())
         return Accounting(
-            rows_read=counts[READ],
-            excluded=list(excluded),
-            left_out=[step for step in left_out if step.rows != 0],
-            rows_used=counts[USED],
+            rows_read=_add_slots(diagram.read),
+            excluded=excluded,
+            left_out=left_out,
+            rows_used=_add_slots(diagram.used),
             people_used=people if has_repeated_people else UNSET,
             sites=sites,
             contributing_sites=round(total[_CONTRIBUTES].item()),
             absent_labels=list_absent_labels(self.labels, total[_ABSENT_LABELS]),
             coding_doubts=self.coding.list_doubts(total),
+            approximate="read" if diagram.is_read_approximate else "",
         )
+
+
+def _add_slots(counts: Array) -> int | None:
+    """Return the total of a count; None if a slot withholds it."""
+    total = counts.sum()
+    return None if np.isnan(total) else int(total)
 
 
 def withhold_totals(accounting: Accounting) -> Accounting:
@@ -178,5 +214,5 @@ def withhold_totals(accounting: Accounting) -> Accounting:
 
 def withhold_counts(accounting: Accounting) -> Accounting:
     """Return the accounting without any count. If a site withheld sums, the counts describe other rows than the answer."""
-    excluded = [Exclusion(step.reason, None) for step in accounting.excluded]
+    excluded = [replace(step, rows=None) for step in accounting.excluded]
     return replace(withhold_totals(accounting), excluded=excluded, left_out=[], contributing_sites=None)

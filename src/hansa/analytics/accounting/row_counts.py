@@ -4,8 +4,8 @@ The counts form one vector, in the order of a flow diagram::
 
     read | one per criterion | a missing or zero weight | one per filter of the query | used
 
-The numbers of excluded rows and of missing values are no secret. Only the rows that are used can be a small cell. The first
-count is the sum of the others, so the last steps are then withheld too.
+If the rows that are used are a small cell, the last steps are withheld too, because the first count is the sum of the
+others. A small step is not withheld, but merged; see :mod:`.merged_steps`.
 """
 
 from __future__ import annotations
@@ -50,11 +50,13 @@ class RowFlow:
         criteria: the names of the plan's criteria.
         selection: the query's own steps.
         applies_weights: whether the query leaves out the rows whose weight is zero.
+        selections: the number of criteria at the end that are the query's own, such as its ``where`` or its group.
     """
 
     criteria: tuple[str, ...]
     selection: RowSelection
     applies_weights: bool = True
+    selections: int = 0
 
     @property
     def reasons(self) -> list[str]:

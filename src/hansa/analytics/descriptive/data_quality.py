@@ -16,16 +16,18 @@ import numpy as np
 
 from hansa.analytics.descriptive.counts import count_weighted, declare_bins, label_bins, normalize_edges
 from hansa.analytics.factors.labels import Label
-from hansa.analytics.noise import add_count_uncertainty
+from hansa.analytics.noise import Noise, add_count_uncertainty
 from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.p_values import run_chi_squared_test
 from hansa.analytics.query import (
     HIDES_EMPTY_CELLS,
+    REPEATED_PEOPLE,
     Answer,
     Reveals,
     State,
     Sums,
     declare_table,
+    get_min_rows,
     get_suppressed,
     get_weighted,
     get_weights,
@@ -39,6 +41,7 @@ from hansa.analytics.table import Table
 from hansa.analytics.vectors import snap_to_integers
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support
+from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
@@ -53,7 +56,7 @@ _CATEGORIES: Final = (*_FAULTS, "possible")
 class DataQuality(Groupable, Weightable):
     """The counts of missing and out-of-range values in each column.
 
-    The number of missing values is no secret. If a count of values is suppressed, the column's next smallest is
+    The number of missing values is suppressed if it, or that of the other rows, is a small cell. If a count of values is suppressed, the column's next smallest is
     suppressed too, since the total would otherwise reveal it.
 
     Args:
@@ -114,9 +117,9 @@ class DataQuality(Groupable, Weightable):
         def list_members(table: Table, category: int) -> Array:
             members: Array = self._classify_rows(table)[category].T
 
-            # Missing values need protection only if their sum is that of a few people's weights.
-            is_public = _CATEGORIES[category] == "missing" and table.weights is None
-            return np.zeros_like(members) if is_public else members
+            # Unless rows differ from people or weights, the server judges the missing values by their pooled count.
+            is_plain_count = _CATEGORIES[category] == "missing" and table.weights is None and table.persons is None
+            return np.zeros_like(members) if is_plain_count else members
 
         # A site cannot withhold one count alone, because its others and their total would give it away.
         supports: list[Support[Table]] = [declare_table()]
@@ -154,8 +157,8 @@ class DataQuality(Groupable, Weightable):
         """Return the next round's public state, or the answer, from the aggregated sums."""
         counts = np.array([total[name] for name in _CATEGORIES])
         counts[0] = snap_to_integers(counts[0])
-        if "weight" in total:
-            counts[0, get_suppressed(total, "missing", (len(self.columns),))] = np.nan
+        if Noise.of(total) is None:
+            counts[0, self._find_revealing_missing(counts[0], total)] = np.nan
 
         # Complementary suppression: the total and three categories determine the fourth. Where every empty cell is
         # suppressed, that would leave nothing of a clean column. The count of valid values, which no answer shows, is then
@@ -182,6 +185,16 @@ class DataQuality(Groupable, Weightable):
             columns[fault] = counts[index].tolist()
         answer = Answer.of(list(self.columns), columns, remarks=list_weight_remarks("weight" in total))
         return add_count_uncertainty(answer, total)
+
+    def _find_revealing_missing(self, missing: Array, total: Sums) -> Array:
+        """Return the mask of the columns in which a few people lack a value, or a few have one."""
+        min_rows = get_min_rows(total)
+        is_small = find_small_cells(missing, min_rows) | find_small_cells(np.rint(total["rows"]) - missing, min_rows)
+
+        # Without weights, a site that tallies no members makes every column look empty, which some rules suppress.
+        is_suppressed = get_suppressed(total, "missing", (len(self.columns),))
+        has_tallies = "weight" in total or REPEATED_PEOPLE in total
+        return np.asarray(is_small | (is_suppressed & has_tallies))
 
 
 @final

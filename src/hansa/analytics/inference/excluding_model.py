@@ -341,6 +341,6 @@ def _report_people(design: Design, total: Sums) -> Design:
     if excluded >= get_min_rows(total):
         require_small_share(excluded / (excluded + used), reason, remedy)
 
-    subject = "1 person is" if excluded == 1 else f"{excluded} people are"
-    remark = f"{subject} {_LEFT_OUT} for {reason}, because the estimates would reveal their data."
+    # A number here could be subtracted from the step of the accounting that these people are merged into.
+    remark = f"Some people are {_LEFT_OUT} for {reason}, because the estimates would reveal their data."
     return replace(design, remarks=[remark, *design.remarks])

@@ -116,9 +116,9 @@ def describe_absent_people(setup: QuerySetup, accounting: Accounting | UnsetType
     if not people or not accounting or accounting.rows_used is None:
         return []
 
-    subject = "1 person is" if people == 1 else f"{people} people are"
+    # A number here could be subtracted from the step of the accounting that these people are merged into.
     place = "model" if isinstance(setup.query, ExcludingModel) else "analysis"
-    return [f"{subject} left out of this {place} for {AT_ABSENT_SITE}."]
+    return [f"Some people are left out of this {place} for {AT_ABSENT_SITE}."]
 
 
 def _restart_model(

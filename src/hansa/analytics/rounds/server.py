@@ -317,8 +317,7 @@ def _advance_query(
     if isinstance(setup.query, Attrition):
         census = setup.plan_census(state, len(sites))
         assert census is not None
-        counts = census.read_counts(total, _read_criteria(setup, total))
-        return setup.query.tabulate(census.flow, counts, sites, noise)
+        return setup.query.tabulate(census.read_diagram(total, _read_criteria(setup, total)), sites, noise)
 
     try:
         return setup.query.next(state.query, _prepare_totals(setup, state, total, noise, sites))

@@ -261,7 +261,9 @@ class QuerySetup:
         if selection is None or (self.has_noise and not is_attrition):
             raise MessageRefused("the server asks for counts of rows, which this round may not carry")
 
-        flow = RowFlow(self.study.criteria, selection, applies_weights=not is_attrition)
+        flow = RowFlow(
+            self.study.criteria, selection, applies_weights=not is_attrition, selections=self.study.selections
+        )
         slots = parties if self.counts_by_site else 1
         return Census(flow, self._labels, self._coding_check, slots=slots, is_noisy=self.has_noise)
 

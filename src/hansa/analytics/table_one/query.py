@@ -134,7 +134,7 @@ class TableOne(Weightable, FactorQuery):
 
     With ``min_rows > 1`` the query needs secure aggregation. Small cells are then suppressed jointly, so that the table's
     totals, percentages, means and tests do not give one by subtraction. Levels with such cells are merged if that leaves two lines
-    to compare. The number of missing values is no secret.
+    to compare. If a few people lack a value, the variable loses its line of missing values, and its numbers are rounded.
 
     Args:
         columns: the variables, in the table's order. A column of strings is categorical.

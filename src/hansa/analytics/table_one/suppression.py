@@ -159,10 +159,9 @@ class JointCells(Support[Table]):
             values = slice(MISSING)
             hidden[values] = _suppress_counts(cells[:, values], criteria, is_ordered=index in self.layout.ordered)
 
-        # The number of missing values is no secret, but the sum of a few people's weights is.
+        # A group's size less its missing values counts the rows that have one, so neither may be few.
         with_and_without = np.stack([cells[:, :MISSING].sum(axis=1), cells[:, MISSING]], axis=1)
-        is_weighted = cells[1].any()
-        if is_weighted and _find_unsafe(with_and_without, criteria).any():
+        if _find_unsafe(with_and_without, criteria).any():
             hidden[MISSING] = True
         return hidden
 

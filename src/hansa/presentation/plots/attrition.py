@@ -15,6 +15,7 @@ from hansa.presentation.plots.chart import (
     Chart,
     make_label,
 )
+from hansa.presentation.rounded_numbers import MARK, Rounded
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -37,6 +38,7 @@ class _Stage(NamedTuple):
         label, rows: what the rows have in common, and their number; NaN if it is withheld.
         excluded, reason: the number of rows that were removed since the previous box, and why.
         detail: a further line, such as the rows per site.
+        mark: the sign before an approximate number of rows.
     """
 
     label: str
@@ -44,6 +46,7 @@ class _Stage(NamedTuple):
     excluded: float = math.nan
     reason: str = ""
     detail: str = ""
+    mark: str = ""
 
 
 def plot_attrition(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
@@ -59,7 +62,8 @@ def plot_attrition(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
             counts = zip(answer.names, site_rows, strict=False)
             detail = ", ".join(f"{site}\N{NO-BREAK SPACE}{_format_count(rows)}" for site, rows in counts)
 
-        stages.append(_Stage(label, total, previous_total - total, f"not: {label}", detail))
+        mark = MARK if isinstance(total, Rounded) else ""
+        stages.append(_Stage(label, total, previous_total - total, f"not: {label}", detail, mark))
         previous_total = total
     return [_make_chart(stages)]
 
@@ -71,7 +75,9 @@ def plot_cohort(accounting: Accounting) -> Chart:
     for step in accounting.excluded:
         excluded = _to_float(step.rows)
         remaining -= excluded
-        stages.append(_Stage(step.reason, remaining, excluded, f"not: {step.reason}"))
+        label = " and ".join(step.list_criteria())
+        reason = ", or ".join([f"not: {label}", *step.further_reasons])
+        stages.append(_Stage(label, remaining, excluded, reason))
 
     # After a withheld count, the later ones may still follow from the rows that were used.
     remaining = _to_float(accounting.rows_used) + sum(_to_float(step.rows) for step in accounting.left_out)
@@ -80,6 +86,8 @@ def plot_cohort(accounting: Accounting) -> Chart:
             stages[index] = stages[index]._replace(rows=remaining)
         remaining += stages[index].excluded
 
+    n_approximate = {"": 0, "read": 1, "all": len(stages)}[accounting.approximate]
+    stages[:n_approximate] = [stage._replace(mark=MARK) for stage in stages[:n_approximate]]
     return _make_chart(stages)
 
 
@@ -91,8 +99,8 @@ def _format_count(count: float) -> str:
     return f"{count:,.0f}" if math.isfinite(count) else "withheld"
 
 
-def _state_count(count: float) -> str:
-    return f"n = {_format_count(count)}" if math.isfinite(count) else "n withheld"
+def _state_count(count: float, mark: str = "") -> str:
+    return f"n = {mark}{_format_count(count)}" if math.isfinite(count) else "n withheld"
 
 
 def _make_chart(stages: Sequence[_Stage]) -> Chart:
@@ -109,13 +117,14 @@ def _draw(stages: Sequence[_Stage], axes: Axes) -> None:
     top = 0.0
     for index, stage in enumerate(stages):
         if index:
-            excluded = f"Excluded: {_state_count(stage.excluded)}"
+            previous_mark = stages[index - 1].mark
+            excluded = f"Excluded: {_state_count(stage.excluded, previous_mark or stage.mark)}"
             gap = 8 + _draw_box(axes, _SIDE_LEFT, _WIDTH, top + 4, ("", excluded, stage.reason))
             axes.arrow(middle, top, 0, gap, **_ARROW)
             axes.arrow(middle, top + gap / 2, _SIDE_LEFT - middle, 0, **_ARROW)
             top += gap
 
-        top += _draw_box(axes, 0, _BOX_WIDTH, top, (stage.label, _state_count(stage.rows), stage.detail))
+        top += _draw_box(axes, 0, _BOX_WIDTH, top, (stage.label, _state_count(stage.rows, stage.mark), stage.detail))
 
 
 def _draw_box(axes: Axes, left: float, right: float, top: float, texts: tuple[str, str, str]) -> float:

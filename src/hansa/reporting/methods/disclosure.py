@@ -85,7 +85,7 @@ def _describe_protection(run: SavedRun, statement: Statement, is_secure: bool) -
     sentences = [f"No noise was added, and results that rest on fewer than {min_rows} records were suppressed."]
     if is_secure:
         sentences.append("The server could see such small counts in the totals.")
-    sentences.append("The numbers of missing values and of excluded records were exempt from suppression.")
+    sentences.append("Smaller numbers of missing values and of excluded records were merged or suppressed.")
     if not run.virtual:
         sentences.append("Each site's own policy could add further rules.")
     return sentences
