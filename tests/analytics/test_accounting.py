@@ -5,6 +5,7 @@ import json
 from base64 import b64decode
 from dataclasses import replace
 
+import msgspec
 import numpy as np
 import pandas as pd
 import pytest
@@ -22,7 +23,7 @@ from hansa.core.disclosure import Criteria
 from hansa.core.message import decode, fields_of
 from hansa.deployment.wire.worker_messages import Result
 from hansa.deployment.worker.result import wrap_message
-from hansa.presentation.accounting import AbsentLabel, Exclusion
+from hansa.presentation.accounting import AbsentLabel, Accounting, Exclusion
 from hansa.simulation import Crash, FaultPlan
 from tests.analytics.separate_tables import SECURE, ask, read_apart
 from tests.deployment.federation import drive
@@ -154,14 +155,21 @@ def with_gaps(rows_by_column):
 
 
 @pytest.mark.parametrize("aggregation", [SECURE, hs.mean()], ids=["secure", "plain"])
-def test_number_of_missing_values_is_no_secret(aggregation):
+def test_small_number_of_missing_values_is_hidden(aggregation):
     data = with_gaps({"age": 2})
     accounting = ask(Statistics(("age",)), data, 5, aggregation).accounting
-    assert (accounting.rows_read, accounting.rows_used) == (600, 598)
-    assert accounting.left_out == [Exclusion("a missing value in age", 2)]
+    assert (accounting.rows_read, accounting.rows_used) == (598, 598)
+    assert (accounting.left_out, accounting.approximate) == ([], "read")
 
-    assert ask(Statistics(("age", "months")), data, 5, aggregation).accounting.rows_used == 600
-    assert ask(analytics.DataQuality(("age", "months")), data, 5, aggregation)["missing"] == {"age": 2, "months": 0}
+    assert ask(Statistics(("age", "months")), data, 5, aggregation).get_texts("count") == ["~600", ""]
+    quality = ask(analytics.DataQuality(("age", "months")), data, 5, aggregation)
+    np.testing.assert_array_equal(quality.columns["missing"], [np.nan, 0])
+
+
+def test_accounting_of_an_earlier_release_opens():
+    stored = {"rows_read": 9, "excluded": [{"reason": "adults", "rows": 1}], "left_out": [], "rows_used": 8}
+    accounting = msgspec.convert(stored | {"sites": 2, "contributing_sites": 2, "absent_labels": []}, Accounting)
+    assert str(accounting) == 'Rows: 9 read, 8 used, from 2 of 2 sites\n  excluded by the criterion "adults": 1'
 
 
 def test_server_of_a_plain_sum_sees_no_small_cohort_and_nothing_that_reveals_it():
@@ -306,12 +314,13 @@ def test_site_whose_rows_are_all_excluded_does_not_contribute(name):
 
 
 @pytest.mark.usefixtures("no_output_checker")
-def test_attrition_shows_a_small_step_and_hides_a_small_cohort():
+def test_attrition_merges_a_small_step_and_hides_a_small_cohort():
     sites = {site: pd.DataFrame({"age": np.arange(100)}) for site in SITES}
     cohort = {"first": "age >= 20", "small": "age <> 50", "nearly all": "age = 90", "none": "age > 0"}
     answer = ask(Attrition(), hs.data.load(sites), cohort=cohort)
-    np.testing.assert_array_equal(answer.columns["total"], [300, 240, 237, np.nan, np.nan])
-    assert [step.rows for step in answer.accounting.excluded] == [60, 3, None, None]
+    np.testing.assert_array_equal(answer.columns["total"], [300, 240, np.nan, np.nan])
+    assert answer.rows[2] == "small and nearly all"
+    assert [step.rows for step in answer.accounting.excluded] == [60, None, None]
 
 
 def test_attrition_under_differential_privacy_is_noisy():

@@ -201,7 +201,9 @@ def test_site_with_too_few_rows_takes_no_part_even_in_a_secure_sum():
     answer = ask(MixedModel(formula="y ~ x"), rows, secure=True, min_rows=5)
     without = ask(MixedModel(formula="y ~ x"), rows[rows.hospital != "h4"])
     assert answer["coefficient"] == pytest.approx(without["coefficient"]) and answer.notes["sites"] == 4
-    assert "2 people are left out of this model for being at a site with too few people" in " ".join(answer.sentences)
+    assert "Some people are left out of this model for being at a site with too few people" in " ".join(
+        answer.sentences
+    )
 
 
 @pytest.mark.parametrize(

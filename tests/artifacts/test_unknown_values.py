@@ -80,3 +80,46 @@ def test_number_without_a_fill_costs_only_its_row(tmp_path, capsys):
     with pytest.raises(SystemExit) as exit_info:
         main(["predict", str(tmp_path / "run"), str(tmp_path / "new.csv"), "--strict"])
     assert exit_info.value.code == 2 and "'age'" in capsys.readouterr().err
+
+
+UNKNOWN_COLUMNS = {
+    "another spelling": ({"city": TRAIN.city.str[0].str.upper()}, r"'city', which holds '[BOR]'.*recode.*'bern'"),
+    "another spelling with gaps": ({"city": TRAIN.city.str[0].mask(TRAIN.age > 55)}, "no value of column 'city'"),
+    "codes for words": ({"city": np.arange(300) % 3}, "'city', which holds '0', '1', '2'"),
+    "words for numbers": ({"age": np.where(TRAIN.age > 50, "old", "young")}, r"'age' holds '(old|young)'.*numeric"),
+    "no category": ({"city": None}, r"'city' is empty in all 300 rows.*'bern'"),
+    "no number": ({"age": np.nan}, r"'age' is empty in all 300 rows.*a number"),
+}
+
+
+@pytest.mark.slow(except_for=["another spelling-linear"])
+@pytest.mark.parametrize("plan", [TREES, LINEAR], ids=["trees", "linear"])
+@pytest.mark.parametrize("fault", UNKNOWN_COLUMNS)
+def test_table_with_a_wholly_unknown_column_is_refused(tmp_path, capsys, fault, plan):
+    changes, message = UNKNOWN_COLUMNS[fault]
+    table = TRAIN.assign(**changes)
+    table.to_csv(tmp_path / "new.csv", index=False)
+    run = hs.simulate(plan, load(tmp_path), folder=tmp_path / "run")
+
+    for source in (table, table.to_dict("records"), tmp_path / "new.csv"):
+        with pytest.raises(DataError, match=message):
+            run.predict(source)
+
+    for command in (["predict"], ["evaluate", "--target", "ill"]):
+        with pytest.raises(SystemExit) as exit_info:
+            main([*command, str(tmp_path / "run"), str(tmp_path / "new.csv")])
+        assert exit_info.value.code == 2 and f"'{next(iter(changes))}'" in capsys.readouterr().err
+
+
+def test_gaps_of_the_training_do_not_excuse_another_spelling(tmp_path):
+    table = TRAIN.copy()
+    table.loc[::7, ["age", "city"]] = None
+    run = hs.simulate(TREES, load(tmp_path, table, missing="keep"))
+
+    with pytest.raises(DataError, match="no value of column 'city'"):
+        run.predict(table.assign(city=table.city.str[0]))
+
+    # A site that never records a column may have trained, so it may predict too.
+    assert None not in run.predict(table.assign(age=np.nan, city=None))
+    with pytest.warns(UserWarning, match="1 of 3 rows"):
+        assert None not in run.predict(TRAIN[:3].assign(city=["malta", None, None]))

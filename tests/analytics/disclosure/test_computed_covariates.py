@@ -33,7 +33,7 @@ def test_model_equals_that_without_the_extreme_person(model, expression, is_vari
     answer = run(query, **variables).raise_if_failed().results["server"]
 
     assert_same_estimates(answer, ask_without([0], query, PATIENTS.assign(marker=PATIENTS.eval(expression))))
-    assert "1 person is left out" in answer.sentences[0]
+    assert "Some people are left out" in answer.sentences[0]
 
 
 @pytest.mark.parametrize(

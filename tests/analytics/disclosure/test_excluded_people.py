@@ -26,8 +26,8 @@ def test_every_model_keeps_its_confounder(model):
     answer = ask(MODELS[model]("treated + troponin"))
 
     assert_same_estimates(answer, ask_without([0], MODELS[model]("treated + troponin")))
-    assert [step.rows for step in answer.accounting.left_out] == [1]
-    assert "1 person is left out of this model for an extreme value of troponin" in answer.sentences[0]
+    assert (answer.accounting.left_out, answer.accounting.rows_used) == ([], len(PATIENTS) - 1)
+    assert "Some people are left out of this model for an extreme value of troponin" in answer.sentences[0]
     assert not answer.fit.exclusions
 
 
@@ -60,7 +60,7 @@ def test_estimates_equal_those_of_statsmodels_without_the_people(terms, rows, es
 
     answer = ask(MODELS["linear"](terms))
     assert dict(zip(answer.fit.names, answer.fit.coefficients, strict=True)) == pytest.approx(expected.to_dict())
-    assert sum(step.rows for step in answer.accounting.left_out) == len(rows)
+    assert answer.accounting.rows_used == len(PATIENTS) - len(rows)
 
 
 def test_level_that_becomes_rare_without_the_extreme_person_is_named():
@@ -102,8 +102,8 @@ def test_all_rows_of_a_person_are_left_out():
     answer = ask(query, **options)
 
     assert_same_estimates(answer, ask_without([0, 150], query, **options))
-    assert [step.rows for step in answer.accounting.left_out] == [2]
-    assert "1 person is left out" in answer.sentences[0]
+    assert (answer.accounting.left_out, answer.accounting.rows_used) == ([], len(PATIENTS) - 2)
+    assert "Some people are left out" in answer.sentences[0]
 
 
 def test_smaller_models_of_a_test_lack_the_same_people():
@@ -118,7 +118,7 @@ def test_residuals_do_not_give_her_outcome(weights):
     analyses = {"model": model, "mean": an.Statistics(("error",), weights=weights)}
     answer = ask(an.Study(analyses, variables={"error": an.ModelVariable("model", "residual")})).tables["mean"]
     assert answer["mean"]["error"] == pytest.approx(0, abs=1e-6)
-    assert "1 person is left out of the model 'model'" in " ".join(answer.sentences)
+    assert "Some people are left out of the model 'model'" in " ".join(answer.sentences)
 
 
 def test_smaller_cox_model_may_have_only_a_redundant_column():
@@ -126,14 +126,14 @@ def test_smaller_cox_model_may_have_only_a_redundant_column():
     query = replace(MODELS["cox by site"]("age + planned"), likelihood_ratio_tests=("age",))
     answer = ask(query, patients=patients)
 
-    assert [step.rows for step in answer.accounting.left_out] == [1]
+    assert (answer.accounting.left_out, answer.accounting.rows_used) == ([], len(PATIENTS) - 1)
     assert np.isnan(answer["coefficient"]["planned"])
     assert_same_estimates(answer, ask_without([0], MODELS["cox by site"]("age")))
 
 
 def test_validation_says_whom_its_fits_leave_out():
     answer = ask(an.Validation(MODELS["logistic"]("troponin"), folds=2))
-    assert "1 person is left out of one or more of the folds' fits" in " ".join(answer.sentences)
+    assert "Some people are left out of one or more of the folds' fits" in " ".join(answer.sentences)
 
 
 def test_model_is_rounded_beside_a_mean_that_includes_her():
@@ -177,4 +177,4 @@ def test_site_that_judges_its_own_rows_is_not_dropped():
 
 def test_the_forest_plot_says_whom_the_model_leaves_out():
     answer = ask(an.Regression(formula="score ~ treated + troponin"))
-    assert "1 person is left out" in answer.plot().svg
+    assert "Some people are left out" in answer.plot().svg

@@ -39,7 +39,7 @@ def test_patient_for_whom_two_columns_differ_is_left_out(name):
     expected = ask(QUERIES[name](("planned", "age")), age=lambda table: table.age.where(table.index > 0))
     for column in expected.names:
         assert answer[column] == pytest.approx(expected[column] | {"given": np.nan}, nan_ok=True)
-    assert "1 person is left out" in answer._repr_html_()
+    assert "Some people are left out" in answer._repr_html_()
 
 
 @pytest.mark.slow

@@ -30,7 +30,10 @@ def assert_everyone_is_counted(answer, people):
     accounting = answer.accounting
     if accounting:
         steps = [*accounting.excluded, *accounting.left_out]
-        assert accounting.rows_read == accounting.rows_used + sum(step.rows for step in steps) == people, answer
+        assert accounting.rows_read == accounting.rows_used + sum(step.rows for step in steps), answer
+
+        # A step of a few people is missing from the rows read.
+        assert abs(people - accounting.rows_read) < (2 * MIN_ROWS if accounting.approximate else 1), answer
         assert not any("site" in step.reason for step in accounting.left_out), answer
 
     if answer.kind == "groups":

@@ -20,7 +20,7 @@ _Cell: TypeAlias = tuple[int, str]
 _SIZE_COLUMN: Final = re.compile(r"(.*[ _])?(count|rows|people|censored)")
 _BIN_COLUMN: Final = re.compile(r"\d+/\d+")
 _REASON: Final = "exact counts would give the number of a few people who are excluded or lack a value"
-_REMARK: Final = f"Counts with {MARK} are approximate, because {_REASON}."
+_REMARK: Final = f"The numbers of rows are approximate, because {_REASON}."
 
 
 def round_count(count: float, min_rows: int) -> int:
@@ -66,11 +66,16 @@ def replace_total(answer: Answer, published: Mapping[int, int], rows_used: int, 
 
     if answer.kind == "table_one":  # its percentages and means would give the counts too
         answer = round_answer(answer, _REASON)
-    return _replace_sizes(answer, totals, min_rows).with_remarks(_REMARK)
+    return _add_remark(_replace_sizes(answer, totals, min_rows))
 
 
 def replace_column_counts(answer: Answer, rows_used: int, publish: Callable[[int], int], min_rows: int) -> Answer:
     """Return a summary of several columns with the number that stands for each column's count of values."""
+    fewest_pairs = answer.notes.get("rows", math.nan)  # a correlation matrix states only its smallest count
+    if answer.rows == answer.names and float(fewest_pairs).is_integer() and publish(int(fewest_pairs)) != fewest_pairs:
+        notes = answer.notes | {"rows": float(publish(int(fewest_pairs)))}
+        return _add_remark(replace(answer, notes=notes))
+
     if "count" not in answer.names or np.nansum(answer.columns["count"]) <= rows_used:
         return answer
 
@@ -84,9 +89,11 @@ def replace_column_counts(answer: Answer, rows_used: int, publish: Callable[[int
             if _is_exact_count(answer, (row, name)):
                 counts[row, name] = round_count(answer.columns[name][row], min_rows)
 
-    if not counts or _REMARK in answer.sentences:
-        return set_counts(answer, counts)
-    return set_counts(answer, counts).with_remarks(_REMARK)
+    return _add_remark(set_counts(answer, counts)) if counts else answer
+
+
+def _add_remark(answer: Answer) -> Answer:
+    return answer if _REMARK in answer.sentences else answer.with_remarks(_REMARK)
 
 
 def set_counts(answer: Answer, counts: Mapping[_Cell, int]) -> Answer:

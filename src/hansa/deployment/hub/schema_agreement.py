@@ -98,7 +98,7 @@ def compare_data(
     # A party that has yet to accept may have the column, and so may one that a resumed run has lost.
     if is_final and previous is None:
         known = {printable(name) for schema in schemas.values() for name in schema.names.names if name}
-        reason = explain_unmatched((shape.matches for shape in shapes.values()), known)
+        reason = explain_unmatched((shape.matches or () for shape in shapes.values()), known)
         if reason:
             return Outcome(None, None, dict.fromkeys(shapes, reason))
 

@@ -84,11 +84,13 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     units: Annotated[tuple[tuple[ShortDigest, ShortDigest], ...], msgspec.Meta(max_length=MAX_CODES)] = ()
     reading: ShortDigest | msgspec.UnsetType = msgspec.UNSET
     absent: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_CODES)] | msgspec.UnsetType = msgspec.UNSET
-    matches: Annotated[tuple[tuple[str, str, bool], ...], msgspec.Meta(max_length=MAX_CODES)] = ()
+    matches: Annotated[tuple[tuple[str, str, bool], ...], msgspec.Meta(max_length=MAX_CODES)] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
 
     def without_spelling(self) -> DataShape:
         """Return the shape without the fields that only the hub's comparison needs."""
-        return msgspec.structs.replace(self, folded="", units=(), absent=msgspec.UNSET, matches=())
+        return msgspec.structs.replace(self, folded="", units=(), absent=msgspec.UNSET, matches=msgspec.UNSET)
 
     def without_encoding(self) -> DataShape:
         """Return the shape without the numbers and digests that depend on the columns, levels and classes."""
