@@ -133,7 +133,7 @@ def test_total_and_lines_per_site_are_not_both_exact(name, set_rules):
     assert "incomplete" not in str(answer.tables["total"])
     assert "1 of 4 sites is missing" in " ".join(answer.tables[name].sentences)
     assert f"incomplete in '{name}'" in " ".join(answer.sentences)
-    assert ("~" in str(answer)) == (name != "flow")
+    assert ("(~)" in str(answer)) == (name != "flow")
 
 
 @pytest.mark.slow

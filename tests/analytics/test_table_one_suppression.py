@@ -118,7 +118,7 @@ def list_leaks(rows, answer, min_rows, shares_missing_rows):
                 count = count_rows(rows, name, category, column)
                 shown = reader.get_shown(name, category, column)
                 if not np.isnan(shown):
-                    assert shown == count and (category == "missing" or not 0 < count < min_rows)
+                    assert shown == count and not 0 < count < min_rows
                     continue
 
                 lowest, highest = reader.find_range(reader.select(name, [category], column))
@@ -136,7 +136,9 @@ def assert_tests_follow_from_shown_counts(answer):
     for name in LEVELS:
         shown = answer.to_pandas().filter(regex=f"^{name}=.* n$", axis=0).dropna().to_numpy()[:, 1:]
         p_value = answer.tables["tests"]["p_value"][name]
-        if not np.isnan(p_value):
+        if not shown.size:  # the variable's counts are rounded or suppressed, so its test must be too
+            assert np.isnan(p_value) or answer.tables["tests"].get_texts("p_value")[list(LEVELS).index(name)][0] == "~"
+        elif not np.isnan(p_value):
             assert p_value == pytest.approx(stats.chi2_contingency(shown[shown.any(axis=1)], correction=False).pvalue)
 
 
@@ -198,15 +200,17 @@ def make_trial():
     return pd.DataFrame({"hospital": ["north", "south", "west"] * 100, "arm": ["a", "b"] * 150, **columns})
 
 
-def test_one_missing_value_costs_nothing():
+def test_one_missing_value_costs_its_line_and_the_last_digits():
     rows = make_trial()
     rows.loc[0, ["bmi", "grade"]] = np.nan
     query = TableOne(("bmi",), "arm", categorical=("grade",))
     answer, exact = ask(query, rows, at_nodes=True), ask(query, rows)
 
-    np.testing.assert_allclose(answer.values, exact.values)
-    for name in ("p_value", "smd"):
-        assert answer.tables["tests"][name] == pytest.approx(exact.tables["tests"][name])
+    for column in answer.names:
+        assert np.isnan([answer[column]["bmi missing"], answer[column]["grade missing"]]).all()
+        assert answer[column]["bmi mean"] == pytest.approx(exact[column]["bmi mean"], abs=0.05)
+        assert answer[column]["grade=2 n"] == (exact[column]["grade=2 n"] + 5) // 10 * 10
+    assert answer.tables["tests"]["p_value"] == pytest.approx(exact.tables["tests"]["p_value"], abs=0.05)
 
 
 def make_outcomes(relapses):
@@ -252,12 +256,12 @@ def test_weight_of_one_row_with_a_missing_value_stays_hidden():
 def test_rare_level_or_small_cell_is_merged(with_grade_4, partner, label):
     rows = make_trial()
     rows.loc[with_grade_4, "grade"] = 4
-    rows.loc[0, "grade"] = np.nan
+    rows.loc[280:, "grade"] = np.nan
     answer = ask(TableOne((), "arm", categorical=("grade",)), rows, at_nodes=True)
 
     expected = pd.crosstab(rows.grade.replace(4, partner), rows.arm)
     assert answer["arm=b"][f"grade={label} n"] == expected.loc[partner, "b"]
-    assert answer["all"]["grade missing"] == 1
+    assert answer["all"]["grade missing"] == 20
     assert answer.tables["tests"]["p_value"]["grade"] == pytest.approx(stats.chi2_contingency(expected).pvalue)
     assert "*" not in str(answer.tables["formatted"]) and "Levels of grade" in str(answer)
 

@@ -6,6 +6,7 @@ import pytest
 
 import hansa as hs
 from hansa.data.site.binding import Binding
+from hansa.deployment.wire.api import RolePlacement
 from hansa.errors import DataError
 from tests.analytics.separate_tables import make_tables
 from tests.deployment.approved_runs import POLICY, run_approved
@@ -77,7 +78,7 @@ def test_vertical_run_needs_each_column_at_one_party(tmp_path):
         async with start_sites(tmp_path, bindings, policy=ANYTHING) as fed:
 
             async def run(text):
-                roles = {"guest": ["site0"], "host": ["site1"]}
+                roles = {"guest": RolePlacement(("site0",)), "host": RolePlacement(("site1",))}
                 return await fed.end(await fed.submit(parse(text).to_toml(), roles=roles))
 
             in_source = VERTICAL.replace("site1.csv?", "site1.csv?drop=hiv&")

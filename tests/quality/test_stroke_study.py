@@ -175,11 +175,16 @@ def test_answer_equals_r(tmp_path, monkeypatch, real_data, profile):
     assert hidden.pop("subgroups/conscious=unconscious") == 4
     # The test of interaction includes them, so a second group is hidden.
     assert hidden.pop("subgroups/conscious=drowsy") == 4
+    # Two patients lack the day of death or censoring.
+    assert hidden.pop("missing") == 1
     # Some countries have fewer than five patients, and a model without them would reveal their outcomes.
     assert hidden.pop("country") == (numbers.analysis == "country").sum()
     if profile == "trusted":
         assert not hidden
-        assert "rounded" not in set(numbers.verdict)
+
+        # The first numbers at risk would count those two patients by subtraction.
+        rounded = numbers[numbers.verdict == "rounded"]
+        assert set(rounded.row) == {"0"} and rounded.column.str.endswith("n.risk").all()
     else:
         assert hidden == {"meta": 6, "curves_conscious": 6}
         assert numbers.verdict[numbers.analysis != "country"].isin(["rounded", "hidden"]).sum() <= 100

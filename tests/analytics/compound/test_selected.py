@@ -41,7 +41,8 @@ def test_rows_that_fail_or_lack_the_condition_count_as_excluded():
 
     assert tables["all"].accounting.rows_used == len(older)
     assert tables["dosed"]["mean"]["pressure"] == pytest.approx(dosed.pressure.mean())
-    assert tables["dosed"].accounting.excluded[1:] == [Exclusion("dose > 3", len(older) - len(dosed))]
+    merged = Exclusion("dose > 3", len(older) - len(dosed), further_reasons=("a missing value in pressure",))
+    assert tables["dosed"].accounting.excluded[1:] == [merged]
     assert tables["dosed"].accounting.left_out == []
     assert "restricted to the rows where dose > 3." in str(tables["dosed"])
 

@@ -29,7 +29,13 @@ def ask(query, patients=PATIENTS, policy=POLICY, is_secure=True, variables=None,
 
 
 def is_rounded(answer):
-    return any("~" in "".join(texts) for _, table in make_view(answer).walk() for texts in table.texts.values())
+    """Return whether an estimate is rounded. Nearly equal numbers of rows are marked by a rule of their own."""
+    return any(
+        text.startswith("~") and name not in ("count", "rows") and label != "rows"
+        for _, table in make_view(answer).walk()
+        for name, texts in table.texts.items()
+        for label, text in zip(table.rows, texts, strict=True)
+    )
 
 
 def list_rounded(study):

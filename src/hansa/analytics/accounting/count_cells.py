@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.query import Answer
+from hansa.presentation.answer_view import LEVEL_COUNTS
 from hansa.presentation.rounded_numbers import MARK
 
 _Cell: TypeAlias = tuple[int, str]
@@ -35,7 +36,9 @@ def round_count(count: float, min_rows: int) -> int:
 
 def count_size_cells(answer: Answer) -> int:
     """Return the number of cells in an analysis and its further tables that add up to its rows."""
-    return len(_list_size_cells(answer)) + sum(map(count_size_cells, answer.tables.values()))
+    # The counts of a forest plot only illustrate a model, so nothing else gives way to them.
+    further_tables = [table for table in answer.tables.values() if table.kind != LEVEL_COUNTS]
+    return len(_list_size_cells(answer)) + sum(map(count_size_cells, further_tables))
 
 
 def list_implied_totals(answer: Answer) -> Iterator[tuple[int, str]]:
@@ -64,8 +67,8 @@ def replace_total(answer: Answer, published: Mapping[int, int], rows_used: int, 
     if all(exact == shown for exact, shown in totals.items()):
         return answer
 
-    if answer.kind == "table_one":  # its percentages and means would give the counts too
-        answer = round_answer(answer, _REASON)
+    if answer.kind == "table_one" and (categorical := _list_categorical(answer)):
+        answer = round_answer(answer, _REASON, lines=categorical)  # their percentages would give the counts too
     return _add_remark(_replace_sizes(answer, totals, min_rows))
 
 
@@ -109,6 +112,12 @@ def set_counts(answer: Answer, counts: Mapping[_Cell, int]) -> Answer:
 
     nonempty_texts = {name: column for name, column in texts.items() if any(column)}
     return replace(answer, values=list(values.values()), texts=nonempty_texts)
+
+
+def _list_categorical(table_one: Answer) -> list[str]:
+    """Return the variables of a Table 1 that have counts of levels."""
+    variables = [line.removesuffix(" missing") for line in table_one.rows if line.endswith(" missing")]
+    return [name for name in variables if f"{name} mean" not in table_one.rows]
 
 
 def _replace_sizes(answer: Answer, totals: Mapping[int, int], min_rows: int, *, holds_counts: bool = False) -> Answer:
