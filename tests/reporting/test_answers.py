@@ -37,7 +37,8 @@ def test_report_shows_question_table_and_plot(tmp_path: Path, name: str) -> None
     assert "Federated analysis" in words and "training" not in words.partition("Data flows")[0]
     assert re.search(r'class="lead">[^…<]+\?<', result) and QUERIES[name][1] in unescape(result)
     if 'class="answer"' in result and answer.accounting:
-        assert "<dt>rows read</dt><dd>600" in result and "<dt>sites that contributed</dt><dd>3" in result
+        read = "rows read (approximate)" if answer.accounting.approximate else "rows read"
+        assert f"<dt>{read}</dt><dd>600" in result and "<dt>sites that contributed</dt><dd>3" in result
     assert all(sentence in words for sentence in answer.sentences)
     assert name == "table_one" or re.search(r"<path ", result)
     assert "to plot" not in result and not re.search(r"\bnan\b", result.replace(",nan", "").partition("<a href")[0])

@@ -60,7 +60,7 @@ def write_tables(has_training_gaps):
 
     people.loc[300, features] = np.nan
     people.loc[301, ["job", "home"]] = "unheard of"
-    people.loc[300:, "debt"] = np.nan
+    people.loc[300 : 359 if has_training_gaps else 358, "debt"] = np.nan
     people[300:].to_csv("applicants.csv", columns=["customer", *GUEST_COLUMNS], index=False)
     return people[300:], lambda: write_hosts(people)
 
@@ -127,6 +127,18 @@ def test_a_transferred_model_predicts_untidy_rows(has_training_gaps):
 
     scores = predict("runs/transfer", "shop.csv", "--probabilities").iloc[300:, -1]
     assert roc_auc_score(applicants.status[:55] == "good", scores) > 0.7
+
+
+@pytest.mark.parametrize(("file", "column", "value"), [("applicants", "debt", np.nan), ("shop", "home", "O")])
+def test_a_wholly_unknown_column_is_refused(capsys, file, column, value):
+    _, add_applicants_at_hosts = write_tables(has_training_gaps=False)
+    simulate("credit", TREES, TRAINING)
+    add_applicants_at_hosts()
+    pd.read_csv(f"{file}.csv").assign(**{column: value}).to_csv(f"{file}.csv", index=False)
+
+    with pytest.raises(SystemExit) as stop:
+        main(["predict", "runs/credit", "applicants.csv"])
+    assert stop.value.code != 0 and f"column '{column}'" in capsys.readouterr().err
 
 
 def test_a_network_with_noisy_embeddings_is_not_served():

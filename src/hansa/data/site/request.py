@@ -108,7 +108,8 @@ class DataRequest:
         if role and is_vertical(plan.protocol):
             study = _make_party_study(plan, role, party)
             request = replace(request, study=study)
-            if request.form != "source":  # a prediction reads the columns that its model names
+            is_prediction = request.form == "source" and "model" in plan.inputs
+            if not is_prediction:  # a finished model names its own columns
                 request = replace(request, listed_columns=list_columns(dict(study.options), study))
         if has_site_keys(plan):
             request = replace(request, site=party)
