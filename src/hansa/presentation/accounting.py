@@ -115,7 +115,7 @@ class Accounting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         for step in self.excluded:
             noun = "criteria" if step.further_criteria else "criterion"
             names = " or ".join(f'"{name}"' for name in step.list_criteria())
-            reasons = "".join(f", or left out for {reason}" for reason in step.further_reasons)
+            reasons = "".join(f", or for {reason}" for reason in step.further_reasons)
             steps.append((f"excluded by the {noun} {names}{reasons}", step.rows))
 
         for step in self.left_out:

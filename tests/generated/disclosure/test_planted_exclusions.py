@@ -1,6 +1,7 @@
 """No count of exclusions or of missing values tells of the planted patient, or counts a few people by subtraction."""
 
 import re
+from dataclasses import replace
 from itertools import combinations, product
 
 import numpy as np
@@ -11,7 +12,7 @@ import hansa as hs
 from hansa import analytics as an
 from hansa.analytics.accounting.merged_steps import Diagram, Step, merge_small_steps
 from tests.generated.disclosure.approved_requests import for_all_worlds
-from tests.generated.disclosure.hospitals import MIN_ROWS, ask, make_plan, make_tables, simulate_at_nodes
+from tests.generated.disclosure.hospitals import MIN_ROWS, POLICY, ask, make_plan, make_tables, simulate_at_nodes
 from tests.generated.disclosure.leak_oracle import find_leak
 
 pytestmark = pytest.mark.filterwarnings("ignore:at site")
@@ -47,6 +48,15 @@ def test_her_only_exclusion_looks_like_none(layout):
     without_her = ask(an.Attrition(), secrets=None, layout=layout, cohort={"under 90": "age < 90"})
     assert str(with_her) == str(without_her)
     assert "Rows: ~360 read, 360 used" in str(with_her)
+
+
+@pytest.mark.slow
+def test_step_must_be_large_at_every_site():
+    cohort = {**ADULTS, "under 90": "age < 90 AND (site = 'north' OR age < 60)"}
+    answer = ask(an.Attrition(by_site=True), policy=replace(POLICY, per_site_output=True), cohort=cohort)
+
+    assert answer.rows == ["all records", "over 40 and under 90"]
+    assert answer.columns["north"] == [121, make_tables(0, 0, "plain")["north"].age.between(41, 89).sum()]
 
 
 def test_no_stage_of_a_merged_diagram_is_near_another():

@@ -37,6 +37,7 @@ FAULTS = {
     "renamed column": lambda table, column: table.rename(columns={column: "secret"}).to_csv(index=False),
     "renamed ID": lambda table, column: table.rename(columns={"id": "secret"}).to_csv(index=False),
     "text": lambda table, column: table.assign(**{column: [*table[column][:-1], "secret"]}).to_csv(index=False),
+    "empty column": lambda table, column: table.assign(**{column: None}).to_csv(index=False),
     "infinite": lambda table, column: table.assign(**{column: np.inf}).to_csv(index=False),
 }
 
@@ -130,7 +131,19 @@ def test_each_answer_says_that_an_export_is_faulty(tmp_path, model, name):
                         assert fault != "text" or "'secret'" in answer.problem
                 await check_recovery(service, name)
 
-            service.export(name, table.assign(**{column: None}).to_csv(index=False))
+    drive(scenario())
+
+
+@pytest.mark.parametrize("name", [GUEST, HOST])
+def test_empty_column_is_served_if_the_training_had_gaps(tmp_path, monkeypatch, name):
+    column = COLUMNS[name][0]
+    monkeypatch.setattr(
+        f"{__name__}.PEOPLE", PEOPLE.assign(**{column: PEOPLE[column].mask(np.arange(len(PEOPLE)) % 9 == 8)})
+    )
+
+    async def scenario():
+        async with serve(tmp_path, "trees") as service:
+            service.export(name, service.tables[name].assign(**{column: None}).to_csv(index=False))
             answer = await service.ask()
             assert np.isfinite(answer.values.array).all() and not answer.problem
             assert (column in answer.warning) == (name == GUEST) and (HOST in answer.warning) == (name == HOST)
