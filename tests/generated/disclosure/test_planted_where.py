@@ -1,6 +1,7 @@
 """No query's ``where`` singles out the planted patient: alone, beside another analysis, or after an earlier run."""
 
 from dataclasses import replace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -44,7 +45,9 @@ def recovers_secret(name):
     wider, narrower = SIBLINGS[name]
     differences = []
     for world in WORLDS:
-        tables = ask(Study({"wider": wider, "narrower": narrower}), world).tables
+        # The analyst knows who meets each condition, so approximate counts would not stop the subtraction.
+        with mock.patch("hansa.analytics.analysis.hide_near_totals", lambda answer, _: answer):
+            tables = ask(Study({"wider": wider, "narrower": narrower}), world).tables
         differences.append(read_first_sum(tables["wider"]) - read_first_sum(tables["narrower"]))
     return np.allclose(differences, PLANTED_SECRETS[0]["cd4"], atol=5)
 
