@@ -74,7 +74,7 @@ def check_table(nodes, name, run):
 
     table = pd.read_csv(fetch(nodes, GUEST, run) / "result-guest.csv")
     if name == "psi":
-        assert set(table["id"]) == set(shared["customer"])
+        assert set(loans["customer"].iloc[table["row"]]) == set(shared["customer"])
         return
 
     # The guest's table has the correlation of each pair of its own and the host's columns.
