@@ -6,6 +6,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from hansa.core.study import Study
+from hansa.data.readers.derived.party_options import merge_party_options
 from hansa.deployment.machine.granting import draft_node_file, find_person_columns
 from hansa.deployment.machine.settings import load_new_node_policy, load_node
 from hansa.errors import ConfigError
@@ -105,6 +107,11 @@ def test_new_binding_names_a_repeating_key_as_its_person(file, columns, person):
 
     file.write_text(draft_node_file(file, data, [], find_person_columns(file, data)))
     assert load_node(file).data["rows"].person == person
+
+    if person:  # a vertical plan can still match on the column
+        study = Study().with_options({"ids": [person]})
+        options, _ = merge_party_options(load_node(file).data["rows"].source_options, study, "rows")
+        assert list(options["ids"]) == [person]
 
     # An owner who has removed the line keeps that choice.
     file.write_text(file.read_text().replace(f'person = "{person}"', ""))

@@ -131,8 +131,8 @@ def node(
         hint(f"updated {file}{grant}")
         for name, column in persons.items():
             hint(
-                f"{name}: {column!r} repeats, so thresholds and epsilon count its values as people, and no model or"
-                f" query can read it; if it does not identify people, remove person from [data.{name}]"
+                f"{name}: {column!r} repeats, so thresholds and epsilon count its values as people, a vertical run"
+                f" matches on it, and no model or query can read it; to change that, edit [data.{name}]"
             )
 
         # Whoever waits for a ready file expects this process to become the node, and must learn that it cannot.

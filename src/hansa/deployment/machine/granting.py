@@ -55,7 +55,7 @@ def draft_node_file(file: Path, data: Sequence[str], allow: Sequence[str], perso
             document["data"].setdefault(name, tomlkit.inline_table() if has_dotted_keys else {})
             document["data"][name]["source"] = binding.source
             if name in persons:
-                document["data"][name]["person"] = persons[name]
+                _write_person(document["data"][name], binding, persons[name])
 
     if settings.policy.rules:
         _require_granted(settings.policy, bindings, allow, file)
@@ -88,6 +88,14 @@ def find_person_columns(file: Path, data: Sequence[str]) -> dict[str, str]:
         if column:
             persons[name] = column
     return persons
+
+
+def _write_person(table: Any, binding: Binding, column: str) -> None:
+    """Name the person column in a new binding. That hides it, so a vertical run can match on it only as the ``ids``."""
+    table["person"] = column
+    if not binding.source_options.get("ids"):
+        table["options"] = tomlkit.inline_table()
+        table["options"]["ids"] = [column]
 
 
 def _parse_binding(entry: str) -> tuple[str, Binding]:
