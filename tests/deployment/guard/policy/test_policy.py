@@ -53,6 +53,7 @@ ALLOWING = Policy(
     data=("hearts",),
     require_stages=(Required("clip"),),
     min_parties=4,
+    allow_open_sums=True,
 )
 
 
@@ -135,6 +136,7 @@ protocols = ["fedavg"]
 require_stages = ["clip"]
 min_parties = 4
 approval = "automatic"
+allow_open_sums = true
 """
 
 
@@ -208,6 +210,13 @@ def test_rejects_invalid_member_name(name: str) -> None:
 def test_missing_required_stage_is_refused() -> None:
     bare = PLAN.replace('[[aggregation]]\nname = "clip"\nclip_norm = 10.0\n', "")
     assert "requires the stage clip, which" in refusal(ALLOWING, load_plan(bare))
+
+
+def test_default_secure_sum_does_not_count_as_clipping() -> None:
+    plan = load_plan(PLAN.partition("[[aggregation]]")[0])
+
+    assert "requires the stage clip, which" in refusal(ALLOWING, plan)
+    check(replace(ALLOWING, require_stages=(Required("secure_sum"),), forbid_stages=("clip",)), plan, request(plan))
 
 
 @pytest.mark.parametrize(("bound", "allowed"), [(0.5, True), (10.0, True), (10.1, False), (1e300, False)])
@@ -446,6 +455,7 @@ def test_max_epsilon_requires_plan_budget_within_limit() -> None:
         forbid_stages=st.sampled_from([(), ("clip",)]),
         min_parties=st.integers(1, 6),
         max_rounds=st.integers(0, 9),
+        allow_open_sums=st.booleans(),
     )
 )
 def test_run_passes_iff_every_setting_allows_it(policy: Policy) -> None:
@@ -459,6 +469,7 @@ def test_run_passes_iff_every_setting_allows_it(policy: Policy) -> None:
         and "clip" not in policy.forbid_stages
         and policy.min_parties <= 4
         and (policy.max_rounds == 0 or policy.max_rounds >= 5)
+        and (policy.allow_open_sums or policy.min_parties == 1)
     )
     try:
         check(policy, plan, request(plan))

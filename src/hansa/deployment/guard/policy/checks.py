@@ -21,6 +21,7 @@ from hansa.core.disclosure.outline import PER_SITE_REASON, find_violations
 from hansa.core.initial_model import SCHEME
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.terms import UNCOUNTED
+from hansa.core.update import UNREACHED_CLIP_NORM
 from hansa.deployment.guard.policy import floors
 from hansa.deployment.guard.policy.budget_checks import check_privacy
 from hansa.deployment.guard.policy.definition_checks import check_definitions
@@ -296,7 +297,9 @@ def _check_trust_in_hub(policy: Policy, plan: PlanSummary, request: RunRequest, 
 
 def _check_stages(policy: Policy, plan: PlanSummary) -> Violations:
     """Check that the plan's aggregation has no forbidden stage, and each required one within its bounds."""
-    names = [stage.name for stage in plan.stages]
+    # The default secure sum has a clip that bounds no update, so it neither meets a requirement nor breaks a prohibition.
+    stages = [stage for stage in plan.stages if stage.numbers.get("clip_norm") != UNREACHED_CLIP_NORM]
+    names = [stage.name for stage in stages]
     nested_names = plan.safeguards.nested_stages
     forbidden = policy.forbid_stages
     protocol = plan.protocol
@@ -309,7 +312,7 @@ def _check_stages(policy: Policy, plan: PlanSummary) -> Violations:
         required = requirement.stage
 
         # A stage may occur several times, and one occurrence within the bounds is enough.
-        occurrences = [stage for stage, name in zip(plan.stages, names, strict=True) if name == required]
+        occurrences = [stage for stage in stages if stage.name == required]
         if required == "clip":
             occurrences += _list_implied_clips(plan)
         violations = [_violated_bound(stage, requirement) for stage in occurrences]
