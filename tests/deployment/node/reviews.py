@@ -10,6 +10,7 @@ from hansa.deployment.node.owner_messages import PendingRun
 from hansa.privacy.statement import Disclosure, Statement
 
 FEDAVG = '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 3\nquorum = 1.0\n[learner]\nname = "softmax"\n'
+MEAN = '[[aggregation]]\nname = "mean"\n'
 SECURE = '[[aggregation]]\nname = "clip"\nclip_norm = 10.0\n[[aggregation]]\nname = "secure_sum"\n'
 ANALYSIS = '[protocol]\nname = "analysis"\nquery = { name = "statistics", columns = ["age"] }\n'
 DISCLOSURE = Disclosure("server", "client", "Contribution", "one party's model update", 1, sender_roles=("client",))

@@ -12,22 +12,27 @@ from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.deployment.node.refusals.proposal import propose_edit
 from hansa.deployment.worker.description import describe
 from hansa.errors import ConfigError
+from tests.deployment.node.reviews import MEAN
 
 PLAN = '[protocol]\nname = "fedavg"\nrounds = 30\ncohort = 3\nquorum = 1.0\n[learner]\nname = "softmax"\n'
+HISTOGRAMS = '[protocol]\nname = "boosting"\npropose_trees = false\n[learner]\nname = "boosted_trees"\n'
 DATA = '[data.hearts]\nsource = "csv:h.csv"  # kept\n[data.lungs]\nsource = "csv:l.csv"\n'
 POLICY = '[policy]\nprotocols = ["fedavg", "analysis"]\nlearners = ["softmax"]\n'
 ADA = 'submitters = ["ada"]\ndata = ["hearts"]\n'
 BOB = 'submitters = ["bob"]\ndata = ["hearts"]\n'
 ALL = 'submitters = ["*"]\ndata = ["hearts", "lungs"]\n'
 RULE = "[[policy.rules]]\n"
+AS_CLIENT = {
+    "roles": {"server": ("server",), "client": ("north",)},
+    "hosts": {"server": "hub", "north": "north"},
+    "others": {"client": 2},
+}
 
 
-def propose(folder, policy, *, submitter="ada", data="hearts", code=()):
+def propose(folder, policy, *, submitter="ada", data="hearts", code=(), text=PLAN, placement=AS_CLIENT):
     """Return the policies before and after the edit for a request, having checked that only the second allows it."""
-    plan = describe(PLAN, ())
+    plan = describe(text, ())
     plan = replace_struct(plan, summary=replace_struct(plan.summary, code=code))
-    roles = {"server": ("server",), "client": ("north",)}
-    hosts = {"server": "hub", "north": "north"}
     offer = SimpleNamespace(
         bundle=b"",
         run="r",
@@ -35,9 +40,7 @@ def propose(folder, policy, *, submitter="ada", data="hearts", code=()):
         digest=plan.summary.digest,
         submitter=submitter,
         data=data,
-        roles=roles,
-        hosts=hosts,
-        others={"client": 2},
+        **placement,
     )
 
     file = folder / "node.toml"
@@ -97,6 +100,31 @@ def test_every_obstacle_is_removed_at_once(tmp_path):
     assert (new.min_parties, new.allowed_models) == (3, ("hf:org/model",))
 
 
+@pytest.mark.parametrize("approval", ["manual", "automatic"])
+@pytest.mark.parametrize(
+    ("text", "setting"),
+    [(PLAN + MEAN, "allow_open_sums"), (HISTOGRAMS, "allow_exact_histograms")],
+    ids=["open sums", "exact histograms"],
+)
+def test_weaker_method_is_admitted_by_its_own_setting_alone(tmp_path, text, setting, approval):
+    policy = f'[policy]\nprotocols = ["*"]\nlearners = ["*"]\napproval = "{approval}"\n{ADA}'
+    old, new = propose(tmp_path, policy, text=text)
+    assert new == replace(old, **{setting: True})
+
+
+@pytest.mark.parametrize(
+    ("psi", "change"),
+    [("ecdh", {"allow_okamoto_uchiyama": True}), ("kkrt", {"published_constructions_only": False})],
+)
+def test_unreviewed_constructions_are_all_admitted_only_if_the_exception_is_not_enough(tmp_path, psi, change):
+    text = f'[protocol]\nname = "secureboost"\nscheme = "okamoto-uchiyama"\nalign = {{ method = "{psi}" }}\n'
+    roles = {"guest": ("south",), "host": ("north",)}
+    placement = {"roles": roles, "hosts": {"south": "south", "north": "north"}, "others": {}}
+
+    old, new = propose(tmp_path, '[policy]\nprotocols = ["*"]\n' + ADA, text=text, placement=placement)
+    assert new == replace(old, **change)
+
+
 @pytest.mark.parametrize(
     ("policy", "request_", "cause"),
     [
@@ -107,7 +135,7 @@ def test_every_obstacle_is_removed_at_once(tmp_path):
         (ADA, {"code": ("hf:*",)}, "wildcard"),
         (ADA, {"code": ("lab.models:Net",)}, "allowed_imports"),
         (ADA + "max_epsilon = { hearts = 1.0 }\n", {}, "max_epsilon"),
-        (ADA + 'require_stages = ["secure_sum"]\n', {}, "require_stages"),
+        (ADA + 'require_stages = ["clip"]\n', {}, "require_stages"),
         (RULE + BOB + "min_rows = 20\n", {}, "min_rows"),
     ],
 )

@@ -21,7 +21,7 @@ from tomlkit.exceptions import TOMLKitError
 
 from hansa.config import registry
 from hansa.deployment.bundles.admission import explain_disabled
-from hansa.deployment.guard.offer_checks import list_offer_obstacles, select_policy
+from hansa.deployment.guard.offer_checks import list_offer_obstacles, list_policy_obstacles, select_policy
 from hansa.deployment.guard.policy.comparison import list_relaxed_settings
 from hansa.deployment.guard.policy.table import ANY, STABLE, Policy, abbreviate, is_listed
 from hansa.deployment.identity.coordinator_names import to_policy_name
@@ -48,6 +48,7 @@ _SWITCHES: Final = {
     "share_reasons": True,
     "allow_open_sums": True,
     "allow_exact_histograms": True,
+    "allow_okamoto_uchiyama": True,
     "published_constructions_only": False,
     "expressions": "approved",
 }
@@ -89,7 +90,8 @@ def propose_edit(text: str, file: Path, offer: Offer, plan: Described, node: str
             if not isinstance(obstacle, PolicyViolation) or not is_negotiable(obstacle, offer):
                 raise ConfigError(f"{_BY_HAND}: {obstacle}")
             if obstacle.setting not in _GRANTS:
-                values[obstacle.setting] = _find_value(obstacle.setting, policy, offer, plan)
+                setting = _choose_setting(obstacle.setting, policy, offer, plan, node)
+                values[setting] = _find_value(setting, policy, offer, plan)
 
         previous = edited
         edited = _edit_text(text, lambda document: _grant(document, text, original.policy, offer, plan, values))
@@ -111,6 +113,17 @@ def _require_no_stricter_rule(policy: Policy, offer: Offer) -> None:
             raise ConfigError(
                 f"{_BY_HAND}: a rule for this dataset or submitter sets {', '.join(stricter)}, which a new rule would lack"
             )
+
+
+def _choose_setting(violated: str, policy: Policy, offer: Offer, plan: Described, node: str) -> str:
+    """Return the setting to change for a violated one, which is that one unless an exception to it is enough."""
+    if violated != "published_constructions_only":
+        return violated
+
+    with_exception = replace(policy, allow_okamoto_uchiyama=True)
+    obstacles = list_policy_obstacles(with_exception, offer, plan, offer, node)
+    remains = any(isinstance(obstacle, PolicyViolation) and obstacle.setting == violated for obstacle in obstacles)
+    return violated if remains else "allow_okamoto_uchiyama"
 
 
 def _find_value(setting: str, policy: Policy, offer: Offer, plan: Described) -> Any:
