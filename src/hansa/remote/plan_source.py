@@ -232,6 +232,10 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
         table = {**table, "checkpoints": checkpoints}
     text = plans.to_toml(table)
 
+    # The text spells out a default aggregation as if it were stated, but the roster may still call for another one.
+    if isinstance(given, Plan) and plan is not None and given.has_default_aggregation and not overrides:
+        plan = replace(plan, has_default_aggregation=True)
+
     # The text holds only the digest of a ``Plan``'s code bundle.
     if isinstance(given, Plan) and plan is not None and plan.code and plan.code == given.code:
         plan = replace(plan, bundle=given.bundle)
