@@ -22,7 +22,7 @@ from hansa.deployment.process.logs import Log
 from hansa.deployment.wire import api
 from tests.console.accessibility import require_accessible
 from tests.console.live_console import finish, serving
-from tests.deployment.federation import ANYTHING, DATA, PATIENCE, PLAN, TWO, certify, drive, federation
+from tests.deployment.federation import ANYTHING, DATA, MEAN, PATIENCE, PLAN, TWO, certify, drive, federation
 from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium")]
 
-FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
+FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2") + MEAN
 
 
 def submit(home: Path, credentials: Credentials, plan: str) -> str:

@@ -52,7 +52,7 @@ def test_member_sees_only_authorized_runs(tmp_path: Path) -> None:
             others = HubRuns(lambda: replace(eve, addresses=(str(fed.address),)))
             assert await asyncio.to_thread(others.list_rows) == []
             timed = saved.records[-1].pace
-            assert {"wait for Contribution", "work of the server"} <= {*timed.phases}
+            assert {"wait for Masked", "work of the server"} <= {*timed.phases}
             assert {*timed.answers} <= {*fed.names} and sum(timed.phases.values()) <= saved.records[-1].seconds + 0.1
             kinds = {item.kind for item in await asyncio.to_thread(HubRuns(lambda: operator).events, name)}
             assert {"status", "answer"} <= kinds

@@ -25,6 +25,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import re
 import shutil
 import tempfile
 import time
@@ -67,7 +68,7 @@ from hansa.deployment.wire.worker_messages import Result
 from hansa.deployment.worker.data.binding import REQUEST, Binding
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.deployment.worker.process import Workers
-from hansa.errors import MessageError, TrustError
+from hansa.errors import ConfigError, MessageError, TrustError
 from hansa.monitoring.spans import AddSpan
 from tests.deployment.store.databases import open_sqlite
 
@@ -92,6 +93,8 @@ name = "softmax"
 batch_size = 8
 optimizer = {{ name = "sgd", learning_rate = 0.1 }}
 """
+MEAN = '[[aggregation]]\nname = "mean"\n'
+"""The ending of a plan whose clients send their updates in the clear, and so need not know each other."""
 
 
 def drive[T](scenario: Coroutine[Any, Any, T], patience: float = PATIENCE) -> T:
@@ -337,7 +340,8 @@ class Federation:
 
     async def submit(self, plan: str, by: Caller | None = None, **fields: Any) -> str:
         """Submit a run, and return its ID."""
-        request = api.Submit(plan, **{"data": DATA, **fields})
+        n_parties = len(fields.get("parties") or self.names)
+        request = api.Submit(_fit_default_aggregation(plan, n_parties), **{"data": DATA, **fields})
         return (await (by or self.caller).ask(request, api.Submitted)).run
 
     async def view(self, run: str) -> api.RunView:
@@ -439,6 +443,21 @@ async def federation(
         yield fed
     finally:
         await fed.close()
+
+
+def _fit_default_aggregation(text: str, n_parties: int) -> str:
+    """Fit the default secure sum of a query or of boosting to one or two sites, as ``hansa submit`` does.
+
+    Other plans state their cohort, from which the hub derives the same.
+    """
+    if n_parties > 2 or "aggregation" in text or not re.search('name = "(analysis|boosting)"', text):
+        return text
+
+    try:
+        plan, _ = hansa.plan.parse(text, {})
+    except ConfigError:  # the test is about the hub's answer to this plan
+        return text
+    return plan.for_parties(n_parties).to_toml()
 
 
 def _make_loader(data: FederatedData, name: str) -> Callable[[Mapping[str, Any], bool], Shard]:

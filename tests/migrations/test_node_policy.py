@@ -116,6 +116,18 @@ def test_written_values_stay_and_a_deleted_line_then_gives_the_default(home):
     assert load_node(file).policy == Policy()
 
 
+@pytest.mark.parametrize("written", [(), ("allow_open_sums",), ("allow_okamoto_uchiyama",)])
+def test_owner_is_told_of_each_permission_that_is_no_longer_the_default(home, written):
+    names = ("allow_okamoto_uchiyama", "allow_open_sums", "allow_exact_histograms")
+    file = make_old(home, "0.8", "[policy]\n" + "".join(f"{name} = true\n" for name in written))
+
+    expected = [
+        f"policy.{name} changes from true to the stricter default false" for name in names if name not in written
+    ]
+    assert sorted(migrate(home)) == sorted(expected)
+    assert [name for name in names if getattr(load_node(file).policy, name)] == list(written)
+
+
 def test_rules_inherit_as_before(home):
     rule = '[[policy.rules]]\nsubmitters = ["ada"]\ndata = ["{}"]\n{}\n'
     text = rule.format("a", "") + rule.format("b", 'allow_shared_noise = true\ndisclosure.scope = "site"')
@@ -202,8 +214,7 @@ def test_interrupted_migration_is_repeated_with_the_same_result(home, monkeypatc
 
 def test_listed_plans_stay_and_the_owner_is_told_of_their_new_digests(home):
     file = make_old(home, "0.8", f'[policy]\nplan_digests = ["{"a" * 64}"]\n')
-    (warning,) = migrate(home)
-    assert "list their new digests" in warning
+    assert sum("list their new digests" in sentence for sentence in migrate(home)) == 1
     assert load_node(file).policy.plan_digests == ("a" * 64,)
 
 

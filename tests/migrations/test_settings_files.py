@@ -115,7 +115,7 @@ def test_setting_in_both_spellings_is_rejected(tmp_path, lines):
 def test_policy_forbids_and_requires_what_it_did(tmp_path, case, lines, refusal):
     allowed = (
         'protocols = ["align", "fedavg"]\nlearners = ["*"]\nsubmitters = ["*"]\ndata = ["*"]\n'
-        "trust_hub = true\npublished_only = false"
+        "trust_hub = true\npublished_only = false\nallow_open_sums = true"
     )
     node = machine.parse(NodeSettings, f"[policy]\n{allowed}\n{lines}", tmp_path / "node.toml")
     plan = read_plan(spell_today(PLANS[case]))

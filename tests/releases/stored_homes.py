@@ -91,9 +91,8 @@ def check_hub(expected: Table, home: str, address: str, breaks: Breaks) -> None:
 
 def check_nodes(expected: Table, breaks: Breaks) -> None:
     """Start the nodes beside a running hub, and check that unfinished runs have ended and new ones start."""
-    # A plan file gets today's defaults and so another digest, which an owner who lists digests has to admit anew.
     for settings in Path("homes").glob("*/node.toml"):
-        write_text(settings, re.sub(r"(?m)^(plan_)?digests = .*\n", "", settings.read_text(encoding="utf-8")))
+        _admit_stored_plans(settings)
 
     with run_machine("node", "homes/north"), run_machine("node", "homes/south"):
         with breaks.step("homes/north: the model of the run 'at a node'"):
@@ -121,6 +120,18 @@ def check_nodes(expected: Table, breaks: Breaks) -> None:
 
         if "fleet" in expected:
             check_fleet(expected["fleet"], breaks)
+
+
+def _admit_stored_plans(settings: Path) -> None:
+    """Edit a node's policy as the changelog tells an owner who wants to go on running the same plan files."""
+    text = settings.read_text(encoding="utf-8")
+
+    # A plan file gets today's defaults and so another digest, which an owner who lists digests has to admit anew.
+    text = re.sub(r"(?m)^(plan_)?digests = .*\n", "", text)
+
+    # The stored plans state the plain mean.
+    text = re.sub(r"(?m)^\[policy\]\n", "[policy]\nallow_open_sums = true\n", text)
+    write_text(settings, text)
 
 
 def _check_ended(stored_view: Table) -> None:

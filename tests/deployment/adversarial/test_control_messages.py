@@ -15,7 +15,7 @@ from hansa.deployment.hub import run_admission
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import MAX_PACKET, Answer, Finished, Report, Trouble
 from hansa.errors import ConfigError
-from tests.deployment.federation import PLAN, TWO, drive, federation, iris, refusal
+from tests.deployment.federation import MEAN, PLAN, TWO, drive, federation, iris, refusal
 
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
 PEERS = PLAN.format(name="d_psgd").replace("cohort = 4\n", "")
@@ -115,7 +115,7 @@ def test_offer_with_too_many_certificates_is_rejected(tmp_path: Path, monkeypatc
             with pytest.raises(ConfigError, match="offer too large"):
                 await fed.submit(PEERS)
             assert not fed.hub.runs.table.all()
-            await fed.submit(FEDAVG)  # with FedAvg, each node gets only the server's certificate
+            await fed.submit(FEDAVG + MEAN)  # with a plain mean, each node gets only the server's certificate
 
     drive(scenario())
 

@@ -49,7 +49,7 @@ from tests.deployment.adversarial.helpers import (
     sending,
     unbatch,
 )
-from tests.deployment.federation import ANYTHING, Federation, drive, federation
+from tests.deployment.federation import ANYTHING, MEAN, Federation, drive, federation
 
 RUN = "00000000000000aa"
 EPOCH = "e" * 32
@@ -144,7 +144,7 @@ async def with_malicious_hub(
         assert_no_traceback([line for line in lines if line[0] != "grpc._cython.cygrpc" and line[0] != "grpc"])
 
 
-PLAN = FEDAVG_PLAN.replace("cohort = 2", "cohort = 2\nquorum = 1.0")
+PLAN = FEDAVG_PLAN.replace("cohort = 2", "cohort = 2\nquorum = 1.0") + MEAN
 
 
 @cache
@@ -195,7 +195,11 @@ def with_node_1(hub: MaliciousHub, pem: str) -> Offer:
 def with_both_servers(hub: MaliciousHub) -> Offer:
     """Return an offer in which the hub hosts both servers of two-server aggregation."""
     stages = '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[[aggregation]]\nname = "two_server_sum"\n'
-    plan, honest, second = describe(PLAN.replace("cohort = 2", "cohort = 3") + stages), offer(hub), "second_server"
+    plan, honest, second = (
+        describe(PLAN.replace("cohort = 2", "cohort = 3").replace(MEAN, stages)),
+        offer(hub),
+        "second_server",
+    )
     assert isinstance(plan, Described)
     roles, hosts = {**honest.roles, second: (second,)}, {**honest.hosts, second: "hub"}
     return offer(hub, plan=plan.plan, digest=plan.summary.digest, roles=roles, hosts=hosts)
@@ -250,7 +254,7 @@ def test_invalid_offer_is_rejected_with_reason(tmp_path: Path) -> None:
 
 
 def test_start_must_match_offer(tmp_path: Path) -> None:
-    policy = replace(ANYTHING, min_parties=2)
+    policy = replace(ANYTHING, min_parties=2, allow_open_sums=True)
     id_prefix = f"{0:015x}"
     changes: list[tuple[dict[str, Any], str]] = [
         ({"roles": {SERVER: (SERVER,), CLIENT: ("node-0",)}}, "min_parties"),
@@ -282,7 +286,7 @@ def test_start_must_match_offer(tmp_path: Path) -> None:
 
 def test_unnamed_parties_count_towards_min_parties(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with with_malicious_hub(tmp_path, replace(ANYTHING, min_parties=2)) as (hub, node):
+        async with with_malicious_hub(tmp_path, replace(ANYTHING, min_parties=2, allow_open_sums=True)) as (hub, node):
             await hub.control(offer(hub, names=("node-0",)))
             assert "min_parties" in (await hub.answer(Answer)).reason
             good = offer(hub, names=("node-0",), run="00000000000000bb", others={CLIENT: 3})
@@ -520,7 +524,7 @@ def test_pending_offers_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_envelope_from_node_with_another_plan_is_rejected(tmp_path: Path) -> None:
     """Otherwise the hub could offer the server's node the clients' plan without its noise."""
     stages = '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
-    plan = describe(PLAN.replace("cohort = 2", "cohort = 3") + stages)
+    plan = describe(PLAN.replace("cohort = 2", "cohort = 3").replace(MEAN, stages))
 
     async def scenario() -> None:
         async with with_malicious_hub(tmp_path) as (hub, node):

@@ -52,7 +52,7 @@ async def start_clinic(folder, policy, nodes=(NODE,), **options):
 
 async def submit(fed, plan, parties=(NODE,)):
     """Return the run of a plan, and "completed", the cause of its failure, or "pending" once its owner can review it."""
-    run = await fed.submit(plan.to_toml(), parties=list(parties))
+    run = await fed.submit(plan.for_parties(len(parties)).to_toml(), parties=list(parties))
     return run, await settle(fed, run)
 
 

@@ -21,7 +21,7 @@ from hansa.export.model_card import model_card
 from hansa.privacy.data_versions import list_data_versions
 from hansa.vertical import VerticalRegression
 from tests.console.asgi_client import log_in
-from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, drive, federation
+from tests.deployment.federation import ANYTHING, DATA, MEAN, PLAN, TWO, drive, federation
 
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
 TRAINING = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
@@ -99,7 +99,9 @@ def test_worker_verifies_the_table_that_was_accepted(tmp_path, on_change, rows, 
             await start("node-1")
             fed.workers["node-0"]._load = export_and_load
 
-            run = await fed.submit(TRAINING.replace("cohort = 2", "cohort = 2\nquorum = 0.5"))  # one site is enough
+            run = await fed.submit(
+                TRAINING.replace("cohort = 2", "cohort = 2\nquorum = 0.5") + MEAN
+            )  # one site is enough
             view = await fed.end(run)
             assert view.status == "completed", view.cause
 

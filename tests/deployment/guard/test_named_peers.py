@@ -45,4 +45,4 @@ def test_unlisted_node_or_key_is_rejected(tmp_path, edit, reason):
 
 
 def test_anonymous_clients_of_plain_mean_are_not_checked(tmp_path):
-    assert run_with_peers(tmp_path, hs.Plan(SECURE.protocol, SECURE.learner), omit_last)[0] == "completed"
+    assert run_with_peers(tmp_path, hs.Plan(SECURE.protocol, SECURE.learner, hs.mean()), omit_last)[0] == "completed"

@@ -129,18 +129,18 @@ def test_full_queue_takes_no_further_offer(offered):
         ({"roles": {"server": ("server", "south"), "client": ("north",)}}, "single party"),
         ({"hosts": HOSTS | {"south": "west"}}, "its own machine"),
         ({"hosts": HOSTS | {"server": "no name!"}}, "invalid machine name"),
-        ({"certificates": {"hub": "", "west": ""}}, "certificates"),
+        ({"certificates": {"hub": "", "south": "", "west": ""}}, "certificates"),
+        ({"certificates": {"hub": ""}}, "certificates"),
         ({"others": {"server": 1}}, "must name all"),
         ({"others": {"helper": 1}}, "must name all"),
     ],
 )
 def test_offer_that_contradicts_its_plan_is_refused(offered, changes, cause):
     offer, plan = offered
-    valid = replace(offer, certificates={"hub": ""}, others={"client": 2})
 
-    require_consistent(valid, plan, "north")
+    require_consistent(offer, plan, "north")
     with pytest.raises(MessageRefused, match=cause):
-        require_consistent(replace(valid, **changes), plan, "north")
+        require_consistent(replace(offer, **changes), plan, "north")
 
 
 def test_clients_that_exchange_messages_cannot_stay_unnamed(offered):

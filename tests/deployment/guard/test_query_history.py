@@ -120,8 +120,8 @@ def test_analysis_of_a_study_is_no_repeat_when_asked_alone():
     ("policy", "held"),
     [
         (Policy(profile="trusted"), []),
-        (Policy(disclosure=DisclosureRules(check_complements=False)), ["cohort"]),
-        (Policy(disclosure=DisclosureRules()), ["cohort", "groups"]),
+        (Policy(disclosure=DisclosureRules(check_complements=False)), ["cohort", "incomplete"]),
+        (Policy(), ["cohort", "groups", "incomplete"]),
         (CHECKED, ["cohort", "groups", "incomplete"]),
     ],
 )

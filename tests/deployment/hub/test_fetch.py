@@ -76,8 +76,8 @@ def test_fetch_returns_model_metrics_and_traffic(tmp_path: Path) -> None:
             assert len(rounds) >= 4
             traffic = json.loads((out / "messages.json").read_text())
             contributions = sum(record["metrics"].get("contributors", 0) for record in rounds)
-            assert traffic["Contribution"]["messages"] == traffic["TrainTask"]["messages"] == contributions > 0
-            assert traffic["Contribution"]["bytes"] > contributions * sum(tensor.nbytes for tensor in model.values())
+            assert traffic["Masked"]["messages"] == traffic["TrainTask"]["messages"] == contributions > 0
+            assert traffic["Masked"]["bytes"] > contributions * sum(tensor.nbytes for tensor in model.values())
             best = load_file(out / "best.safetensors")
             losses = [record["metrics"]["party_loss"] for record in rounds]
             assert rounds[-1]["metrics"]["best_round"] == losses.index(min(losses)) < 4

@@ -14,7 +14,7 @@ from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
 
 pytestmark = pytest.mark.slow
 
-STRICT = replace(ANYTHING, published_constructions_only=True, allow_okamoto_uchiyama=False)
+STRICT = replace(ANYTHING, published_constructions_only=True)
 
 
 def make_plan(aggregation, **settings):
@@ -72,12 +72,14 @@ def test_default_dp_plan_runs_in_its_published_variant(tmp_path):
 
 def test_default_quorum_rises_only_if_the_run_could_not_start_with_it(tmp_path):
     # The default quorum of most protocols already needs both parties of two, but Ditto's is a half.
-    default = hs.Plan(hs.Ditto(rounds=1, cohort=2), hs.learners.Softmax())
-    both = hs.Plan(hs.Ditto(rounds=1, cohort=2, quorum=1.0), hs.learners.Softmax())
+    default = hs.Plan(hs.Ditto(rounds=1, cohort=2), hs.learners.Softmax(), hs.mean())
+    both = hs.Plan(hs.Ditto(rounds=1, cohort=2, quorum=1.0), hs.learners.Softmax(), hs.mean())
 
     async def scenario():
         async with federation(tmp_path, iris(3), start=("node-1", "node-2")) as fed:
-            await fed.start_node("node-0", fed.settings("node-0", replace(ANYTHING, min_parties=2)))
+            await fed.start_node(
+                "node-0", fed.settings("node-0", replace(ANYTHING, min_parties=2, allow_open_sums=True))
+            )
             await fed.until(lambda: "node-0" in fed.hub.runs.requirements)
 
             for options, expected in (
@@ -100,13 +102,13 @@ def test_secureboost_gets_okamoto_uchiyama_only_if_every_node_admits_it(tmp_path
     published = replace(default, published_constructions_only=True)
     kkrt = make_trees(align=hs.vertical.PSI(method="kkrt"))
 
-    new = replace(STRICT, allow_okamoto_uchiyama=True)
+    admitting = replace(STRICT, allow_okamoto_uchiyama=True)
     strict_rule = PolicyRule(submitters=("*",), data=(DATA,), published_constructions_only=True)
 
     async def scenario():
         async with federation(tmp_path, iris(6), start=()) as fed:
             for index, policy in enumerate(
-                [new, new, ANYTHING, STRICT, replace(ANYTHING, allow_okamoto_uchiyama=False, rules=(strict_rule,))]
+                [admitting, admitting, ANYTHING, STRICT, replace(ANYTHING, rules=(strict_rule,))]
             ):
                 await fed.start_node(f"node-{index}", fed.settings(f"node-{index}", policy))
             await fed.until(lambda: {"node-0", "node-1", "node-3", "node-4"} <= set(fed.hub.runs.requirements))

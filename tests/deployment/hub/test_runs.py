@@ -24,7 +24,7 @@ from hansa.deployment.wire.packets import Answer, End, Finished, Report, Trouble
 from hansa.deployment.wire.worker_messages import Described
 from hansa.deployment.worker.description import describe
 from hansa.errors import ConfigError, NotAuthorized
-from tests.deployment.federation import ANYTHING, PLAN, TWO, Federation, drive, federation, iris, refusal
+from tests.deployment.federation import ANYTHING, MEAN, PLAN, TWO, Federation, drive, federation, iris, refusal
 from tests.deployment.hub.runs import FEDAVG, LONG, get_answers, get_record, wait_for_round
 
 FEDBUFF = PLAN.format(name="fedbuff").replace("cohort = 4", "concurrency = 3\nbuffer_size = 1")
@@ -86,7 +86,7 @@ def test_refusal_by_min_parties_names_the_quorum_that_the_nodes_accept(tmp_path:
             for name in ("node-0", "node-1"):
                 await fed.start_node(name, fed.settings(name, policy=replace(ANYTHING, min_parties=2)))
 
-            half = FEDAVG.replace("cohort = 2", "cohort = 2\nquorum = 0.5")
+            half = FEDAVG.replace("cohort = 2", "cohort = 2\nquorum = 0.5") + MEAN
             view = await fed.end(await fed.submit(half))
             assert view.status == "failed"
             assert view.cause.count("write quorum = 1.0") == 1 and "--min-parties" not in view.remedy
@@ -244,7 +244,7 @@ def test_offline_revocation_stops_runs_at_startup(tmp_path: Path) -> None:
 def test_client_roster_has_only_server_and_client_count(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
-            run = await fed.submit(FEDAVG, server="node-1")
+            run = await fed.submit(FEDAVG + MEAN, server="node-1")
             assert (await fed.end(run)).status == "completed"
             client, server = fed.nodes["node-0"].runs, fed.nodes["node-1"].runs
             for message in (client.offer(run), client.start(run)):
@@ -265,7 +265,7 @@ def with_cast(plan: Described, hosts: Mapping[str, str]) -> Described:
 
 
 def test_client_roster_size_is_constant() -> None:
-    plan = describe(FEDAVG)
+    plan = describe(FEDAVG + MEAN)
     assert isinstance(plan, Described)
     for count in (10, 500):
         hosts = {"server": "hub", **{f"node-{number}": f"node-{number}" for number in range(count)}}
@@ -277,7 +277,7 @@ def test_client_roster_size_is_constant() -> None:
 
 
 def test_parties_named_in_plan_are_in_every_roster() -> None:
-    plan = describe(with_sampling('"fixed", names = ["node-1", "node-2"]', 2))
+    plan = describe(with_sampling('"fixed", names = ["node-1", "node-2"]', 2) + MEAN)
     assert isinstance(plan, Described)
     hosts = {"server": "hub", **{f"node-{number}": f"node-{number}" for number in range(4)}}
     roster = RosterBuilder(with_cast(plan, hosts), hosts).build("node-3")

@@ -36,7 +36,7 @@ LOST_UPDATES = FaultPlan(drop=0.999999, only=("Contribution",))
 @pytest.mark.slow(except_for=["fedavg"])
 @pytest.mark.parametrize("name", SKIPPING)
 def test_simulation_without_updates_fails_and_has_no_model(name, tmp_path):
-    plan = hs.Plan(SKIPPING[name], hs.learners.Softmax())
+    plan = hs.Plan(SKIPPING[name], hs.learners.Softmax(), hs.mean())
     run = try_simulate(plan, iris(), faults=LOST_UPDATES, folder=tmp_path / "run")
 
     assert run.status == "failed" and isinstance(run.error, QuorumNotReached)

@@ -10,7 +10,7 @@ from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review.overview import split_review
 from hansa.errors import PlanError
 from hansa.privacy.statement import statement
-from tests.deployment.node.reviews import ANALYSIS, FEDAVG, SECURE, flatten, make_facts, parse
+from tests.deployment.node.reviews import ANALYSIS, FEDAVG, MEAN, SECURE, flatten, make_facts, parse
 
 BOOSTING = '[protocol]\nname = "boosting"\nreveal_histograms = true\n[learner]\nname = "boosted_trees"\n'
 DATA = DataFacts("csv:table.csv", "", 200, ("age",), 0, {}, version="v1")
@@ -37,14 +37,14 @@ def list_warnings(sections):
     ids=["analysis", "fedavg", "boosting"],
 )
 def test_ordinary_plan_warns_only_of_open_sums(tmp_path, text, risk):
-    overview, folded = review(parse(tmp_path, text.replace("reveal_histograms = true", "") + SECURE))
+    overview, folded = review(parse(tmp_path, text.replace("reveal_histograms = true", "")))
     everything = " ".join(flatten(section, details=True) for section in overview + folded)
 
     assert overview[-1].lead.startswith("The hub's operator") and risk in overview[-1].lead
     assert "The promise." in flatten(overview[-1]) and "Ask the submitter" in flatten(overview[-1])
     assert list_warnings(overview + folded) == []
     assert [word for word in ("Cox", "bagging", "XGBoost", "20%") if word in everything] == []
-    assert list_warnings(review(parse(tmp_path, text))[0]) == ["Open sums"]
+    assert list_warnings(review(parse(tmp_path, text + MEAN))[0]) == ["Open sums"]
 
 
 @pytest.mark.parametrize("proposes_trees", [True, False])
@@ -96,7 +96,7 @@ def test_first_screen_names_the_dealer(tmp_path):
 @pytest.mark.parametrize("others", [1, 2])
 def test_risk_follows_the_placement_and_the_roster(tmp_path, others):
     roles = {"server": RoleFacts(("north",), 0, here=False), "client": RoleFacts((), others, here=True)}
-    declared = statement(parse(tmp_path, ANALYSIS))
+    declared = statement(parse(tmp_path, ANALYSIS).for_parties(others + 1))
     risk = read_risk(declared, **roles)
 
     assert risk.lead.startswith("The server's operator (north)")

@@ -27,7 +27,7 @@ from hansa.deployment.wire.api import RolePlacement
 from hansa.deployment.worker.data.binding import Binding
 from hansa.privacy.statement import statement
 from tests.deployment.federation import ANYTHING, Federation, drive, federation, iris
-from tests.deployment.node.reviews import ANALYSIS, FEDAVG, NO_RISKS, SECURE, flatten, make_facts, parse
+from tests.deployment.node.reviews import ANALYSIS, FEDAVG, MEAN, NO_RISKS, SECURE, flatten, make_facts, parse
 from tests.horizontal.engine.extra_tensors import EXTRAS, make_plan
 
 PRIVACY = '[privacy]\nunit = "example"\nepsilon = {}\ndelta = 1e-5\n'
@@ -41,9 +41,11 @@ VERTICAL = {"guest": RolePlacement(("node-1",), "labels"), "host": RolePlacement
 @pytest.mark.parametrize(
     ("text", "tone"),
     [
-        (FEDAVG, "bad"),
+        (FEDAVG + MEAN, "bad"),
         (GOSSIP, "bad"),
-        (ANALYSIS, "bad"),
+        (ANALYSIS + MEAN, "bad"),
+        (FEDAVG, "open"),
+        (ANALYSIS, "open"),
         (FEDAVG + SECURE, "open"),
         (ANALYSIS + SECURE, "open"),
         (SECUREBOOST, "open"),

@@ -77,7 +77,7 @@ def test_min_quorum():
     assert "does not allow a quorum of 0.66" in judge(fedavg(), min_quorum=0.8)
     assert "variable number of clients" in judge(fedavg(quorum=1.0, sampling=Poisson()), min_quorum=0.8)
     assert not judge(fedavg(quorum=0.8), min_quorum=0.8)
-    for quorums in ({"quorum": 1.0}, {"edge_quorum": 1.0}):
+    for quorums in ({"quorum": 1.0, "edge_quorum": 0.5}, {"quorum": 0.5, "edge_quorum": 1.0}):
         plan = hs.Plan(hs.horizontal.Hierarchical(rounds=2, edges=2, cohort=2, **quorums), Softmax())
         assert "quorum of 0.5" in judge(plan, min_quorum=0.8, max_deadline=1e6)
 

@@ -55,7 +55,7 @@ def test_refusal_of_exact_event_times_first_asks_for_a_grid():
 def test_owner_may_accept_a_larger_delta_or_single_rows():
     plan = make_query(record_level_dp=RecordLevelDP(1.0, 1e-4))
     assert find_refusal(replace(POLICY, max_delta=1e-4), plan) == ""
-    assert find_refusal(replace(POLICY, min_rows=1, check_every_delta=False), plan) == ""
+    assert find_refusal(replace(POLICY, min_rows=1, check_every_delta=False, allow_open_sums=True), plan) == ""
 
 
 @pytest.mark.parametrize(

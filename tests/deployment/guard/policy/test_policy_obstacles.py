@@ -20,7 +20,7 @@ STRICTER = {
     "aggregators": (),
     "plan_digests": ("0" * 64,),
     "require_stages": (Required("clip"),),
-    "forbid_stages": ("mean",),
+    "forbid_stages": ("secure_sum",),
     "min_parties": 3,
     "min_quorum": 0.9,
     "min_batch_size": 1000,
@@ -93,10 +93,16 @@ def test_vertical_models_reach_only_an_owner_who_allows_them(model):
         assert list_vertical_settings(replace(allowing, **change), protocol) == ["protocols"]
 
 
-def test_owner_can_refuse_okamoto_uchiyama():
-    trees = hs.vertical.SecureBoost(scheme="okamoto-uchiyama", align=ECDH)
-    assert list_vertical_settings(NEW, trees) == []
-    assert list_vertical_settings(replace(NEW, allow_okamoto_uchiyama=False), trees) == ["published_constructions_only"]
+@pytest.mark.parametrize(
+    "protocol",
+    [
+        hs.vertical.SecureBoost(scheme="okamoto-uchiyama", align=ECDH),
+        hs.vertical.MPCRegression(encryption="112-bit", align=ECDH),
+    ],
+)
+def test_okamoto_uchiyama_needs_the_owners_exception(protocol):
+    assert list_vertical_settings(NEW, protocol) == ["published_constructions_only"]
+    assert list_vertical_settings(replace(NEW, allow_okamoto_uchiyama=True), protocol) == []
 
 
 @pytest.mark.parametrize(
@@ -111,17 +117,13 @@ def test_owner_can_refuse_okamoto_uchiyama():
         hs.vertical.MPCRegression(l1=0.1, align=ECDH),
     ],
 )
-def test_new_node_admits_no_other_unreviewed_construction(protocol):
-    assert list_vertical_settings(NEW, protocol) == ["published_constructions_only"]
+def test_exception_admits_no_other_unreviewed_construction(protocol):
+    policy = replace(NEW, allow_okamoto_uchiyama=True)
+    assert list_vertical_settings(policy, protocol) == ["published_constructions_only"]
 
 
-def test_new_node_admits_the_regression_without_a_dealer_and_split_learning_only_by_choice():
-    regression = hs.vertical.MPCRegression(encryption="112-bit", align=ECDH)
+def test_new_node_admits_split_learning_only_by_choice():
     network = hs.vertical.SplitLearning(align=ECDH)
 
-    assert list_vertical_settings(NEW, regression) == []
-    assert list_vertical_settings(replace(NEW, allow_okamoto_uchiyama=False), regression) == [
-        "published_constructions_only"
-    ]
     assert list_vertical_settings(NEW, network) == ["protocols"]
     assert list_vertical_settings(replace(NEW, allow_split_learning=True), network) == []

@@ -8,6 +8,7 @@ from hansa.core.disclosure import DisclosureRules
 from hansa.deployment.guard.policy import Policy, PolicyRule
 from hansa.deployment.guard.policy.comparison import list_relaxed_settings, list_weaker_settings
 from hansa.deployment.guard.policy.profiles import describe_promise
+from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.settings import NodeSettings, parse, template_node
 from hansa.errors import ConfigError
 from tests.deployment.federation import drive
@@ -74,22 +75,19 @@ def test_checked_profile_promises_nothing_about_training():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("profile", "is_secure", "is_held"),
-    [("checked", False, True), ("checked", True, False), ("", False, False), ("trusted", False, False)],
-)
-def test_open_sums_wait_for_the_owner_of_a_checked_node(tmp_path, profile, is_secure, is_held):
-    policy = replace(POLICY, approval="automatic", profile=profile)
-    plan = make_plan(Statistics(("age",)), is_secure)
+@pytest.mark.parametrize("profile", ["", "checked", "trusted"])
+def test_open_sums_are_refused_under_every_profile_until_the_owner_admits_them(tmp_path, profile):
+    policy = replace(POLICY, approval="automatic", profile=profile, allow_open_sums=False)
+    plan = make_plan(Statistics(("age",)), False).to_toml()
 
     async def scenario():
         async with start_hospitals(tmp_path, make_tables(0, None, "plain"), policy) as fed:
-            run = await fed.submit(plan.to_toml())
-            if is_held:
-                await fed.until(lambda: all(node.runs.review(run) for node in fed.nodes.values()))
-                for node in fed.nodes.values():
-                    assert node.runs.state(run) == "pending"
-                    node.offers.approve(run)
-            return await read_answer(fed, run)
+            refused = await fed.end(await fed.submit(plan))
+            assert refused.status == "failed" and "allow_open_sums" in refused.cause
+
+            for node in fed.nodes.values():
+                admitting = replace(node.settings, policy=replace(policy, allow_open_sums=True))
+                node.reload(Reload(admitting, ("policy",), ""))
+            return await read_answer(fed, await fed.submit(plan))
 
     assert drive(scenario(), patience=120.0)["count"]["age"] == 360

@@ -9,7 +9,7 @@ import hansa as hs
 from hansa.core.patterns.progress import decode_progress
 from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.wire import api
-from tests.deployment.federation import PLAN, drive, federation, iris
+from tests.deployment.federation import MEAN, PLAN, drive, federation, iris
 from tests.deployment.hub.runs import freeze, get_record, wait_for_round
 
 slow = pytest.mark.slow
@@ -20,15 +20,17 @@ CLIP = '[[aggregation]]\nname = "clip"\nclip_norm = 1.0\n'
 SECAGG = f'{FEDAVG}{CLIP}[[aggregation]]\nname = "secure_sum"\n'
 PLANS = {
     "fedavg": FEDAVG,
+    "mean": FEDAVG + MEAN,
     "secagg": SECAGG,
     "encrypted_sum": SECAGG.replace("secure_sum", "encrypted_sum"),
     "median": f'{FEDAVG}[[aggregation]]\nname = "median"\n',
     "fedbuff": PLAN.format(name="fedbuff").replace("cohort = 4", "concurrency = 4\nbuffer_size = 4"),
-    "cyclic": PLAN.format(name="cyclic").replace("cohort = 4", "").replace("rounds = 3", "rounds = 8"),
-    "hierarchical": PLAN.format(name="hierarchical").replace("cohort = 4", "edges = 2\ncohort = 2"),
+    "cyclic": PLAN.format(name="cyclic").replace("cohort = 4", "quorum = 0.5").replace("rounds = 3", "rounds = 8"),
+    "hierarchical": PLAN.format(name="hierarchical").replace("cohort = 4", "edges = 2\ncohort = 2") + MEAN,
     "cross_site": PLAN.format(name="cross_site").replace("rounds = 3\ncohort = 4", "quorum = 0.5"),
     "boosting": 'protocol = { name = "boosting", rounds = 2, quorum = 0.5, reveal_histograms = true }\nlearner = { name = "boosted_trees", max_depth = 2 }',
-    **{name: PLAN.format(name=name).replace("cohort = 4", "") for name in ("d_psgd", "push_sum", "gosgd")},
+    **{name: PLAN.format(name=name).replace("cohort = 4", "") for name in ("d_psgd", "push_sum")},
+    "gosgd": PLAN.format(name="gosgd").replace("cohort = 4", "quorum = 0.5"),
 }
 
 
