@@ -92,7 +92,7 @@ def test_answers_are_accurate_and_noise_is_added_locally() -> None:
     low_noise = answer(BOUNDED_QUERIES[3], record_level_dp=RecordLevelDP(50.0))
     assert low_noise["mean"]["age"] == pytest.approx(AGE.clip(30, 90).mean(), abs=0.5)
     assert low_noise["mean"]["age"] != AGE.clip(30, 90).mean()
-    plan = hs.Plan(Analysis(query=BOUNDED_QUERIES[0], record_level_dp=NOISE))
+    plan = hs.Plan(Analysis(query=BOUNDED_QUERIES[0], record_level_dp=NOISE), aggregation=hs.mean())
     run = hs.simulate(plan, DATA, record=("server",)).raise_if_failed()
     observed: Any = run.view("server").of(Contribution)
     true_counts = [

@@ -17,6 +17,7 @@ import hansa as hs
 from hansa.aggregation import Contribution
 from hansa.attacks.poisoning import BackdoorAttack, LabelFlip, SignFlip
 from hansa.config import registry
+from hansa.simulation.simulate import try_simulate
 from hansa.testing.interception import attempted_anew
 
 pytestmark = pytest.mark.slow
@@ -31,7 +32,7 @@ def load_digits(parties: int) -> hs.data.FederatedData:
 
 
 def make_plan(parties: int) -> hs.Plan:
-    return hs.Plan(hs.FedAvg(rounds=4, cohort=parties, evaluation=hs.Evaluation(parties=0)), LEARNER)
+    return hs.Plan(hs.FedAvg(rounds=4, cohort=parties, evaluation=hs.Evaluation(parties=0)), LEARNER, hs.mean())
 
 
 @cache
@@ -73,7 +74,7 @@ def test_attack_changes_updates_and_harms_the_mean_or_says_so(name: str, parties
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         attacks = [registry.find("attacks", name)()]
-        run = hs.simulate(make_plan(parties), data, attacks=attacks, record=("server",), folder=tmp_path / "run")
+        run = try_simulate(make_plan(parties), data, attacks=attacks, record=("server",), folder=tmp_path / "run")
 
     honest = get_first_updates(clean)
     distances = [
@@ -157,7 +158,7 @@ def test_rounds_after_an_attack_are_honest(protocol: str, attack: Any) -> None:
         return registry.find("protocols", protocol)(rounds=rounds, cohort=5)
 
     def run(plan_protocol: Any, attacks: list[Any]) -> hs.Run:
-        plan = hs.Plan(plan_protocol, LEARNER)
+        plan = hs.Plan(plan_protocol, LEARNER, hs.mean())
         return hs.simulate(plan, data, attacks=attacks, attack_controls=False).raise_if_failed()
 
     permanent_attack = type(attack)()

@@ -44,7 +44,8 @@ APPLIED_BY_SOURCE = """
 CHECKED_AS = {"exposure": "weight", "x_test": "test", "y_test": "test"}
 APPLIED_BY_RUNTIME = {
     hs.Plan: "checkpoints protocol seed name purpose data privacy files published_constructions_only code bundle cohort variables target targets features study"
-    " labels optional_columns embeddings embed_whole written_parts adapted_parts learned_codebook require_same_classes preparation defaults is_resolved",
+    " labels optional_columns embeddings embed_whole written_parts adapted_parts learned_codebook require_same_classes preparation defaults is_resolved"
+    " has_default_aggregation noise_key",
     DataSpec: "source seed options roles folder sites",
     Simulation: "workers backend gpus threads faults devices baselines on_failure checkpoint_every keep_checkpoints record"
     " digest attacks programs baseline_parties attack_controls resume_despite emulate_secure_sums node",

@@ -91,7 +91,8 @@ def test_party_with_all_zero_weights_is_reported_and_skipped() -> None:
         }
     )
     evaluation = hs.Evaluation(pool_scores=False)  # eight rows are too few for a site's own AUC
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=3, evaluation=evaluation), Softmax(3)), data).raise_if_failed()
+    protocol = hs.FedAvg(rounds=2, cohort=3, quorum=0.5, evaluation=evaluation)
+    run = hs.simulate(hs.Plan(protocol, Softmax(3), hs.mean()), data)
     assert "all 8 examples have the weight 0" in str(run.failures[0].error) and run.failures[0].party == "void"
     assert np.isfinite([value for record in run.history for value in record.metrics.values()]).all()
 

@@ -55,7 +55,8 @@ def test_toy_keys_void_the_guarantee(kind, setting):
 @pytest.mark.parametrize(
     ("plan", "own"),
     [
-        (fedavg(), []),
+        (fedavg(), [c.SPARSE_GRAPH]),
+        (fedavg(hs.mean()), []),
         (fedavg(hs.secure_sum()), [c.SPARSE_GRAPH]),
         (fedavg(hs.secure_sum(complete_graph=True)), []),
         (fedavg(two_server_sum()), []),

@@ -222,7 +222,7 @@ def test_underflow_does_not_defeat_clipping() -> None:
 def test_run_withholds_loss_and_states_per_client_epsilon() -> None:
     data = hs.data.load("sklearn:digits").partition(hs.data.IID(), parties=4, seed=0)
     learner = Softmax(batch_size=500, dp_sgd=DPSGDConfig(4.0), epochs=5)
-    plan = hs.Plan(hs.FedAvg(rounds=2, cohort=4), learner)
+    plan = hs.Plan(hs.FedAvg(rounds=2, cohort=4), learner, hs.mean())
     run = hs.simulate(plan, data)
     assert run.metrics["test_accuracy"] > 0.3
     assert not any("train_loss" in record.metrics for record in run.history)

@@ -1,4 +1,4 @@
-"""A simulation's noise follows from its seed, so everything that states its guarantee first says that it does not hold."""
+"""A simulation with a stated seed derives its noise from it, so everything that states its guarantee first says that it does not hold."""
 
 import pytest
 
@@ -15,7 +15,7 @@ CAVEAT = "so its model is not private"
 
 
 def rehearse(folder, **settings):
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3, quorum=1.0), hs.learners.Softmax(), **settings)
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3, quorum=1.0), hs.learners.Softmax(), seed=1, **settings)
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=3)
     return hs.simulate(plan, data, folder=folder, progress=False).raise_if_failed()
 

@@ -190,7 +190,7 @@ def test_resumes_from_every_checkpoint():
 
 
 def test_a_site_that_is_down_at_the_start_is_left_out_of_every_analysis():
-    plan = hs.Plan(Analysis(query=Study(ANALYSES), min_rows=1, quorum=0.5, deadline=5.0))
+    plan = hs.Plan(Analysis(query=Study(ANALYSES), min_rows=1, quorum=0.5, deadline=5.0), aggregation=hs.mean())
     faults = FaultPlan(crashes=(Crash(SITES[2], at=0.1),), delay=(0.6, 0.6))
     answer = hs.simulate(plan, load(), faults=faults, progress=False).raise_if_failed().results["server"]
 
@@ -199,7 +199,7 @@ def test_a_site_that_is_down_at_the_start_is_left_out_of_every_analysis():
 
 
 def test_a_later_dropout_ends_the_run():
-    plan = hs.Plan(Analysis(query=Study(ANALYSES), min_rows=1, quorum=0.5, deadline=5.0))
+    plan = hs.Plan(Analysis(query=Study(ANALYSES), min_rows=1, quorum=0.5, deadline=5.0), aggregation=hs.mean())
     faults = FaultPlan(crashes=(Crash(SITES[2], at=3.0),), delay=(0.6, 0.6))
     assert try_simulate(plan, load(), faults=faults, progress=False).status != "completed"
 

@@ -30,7 +30,8 @@ PLANTED_SECRETS = (
     {"cd4": 1391.0, "hiv": "no", "positive": 0, "days": 587.0, "died": 1},
 )
 ANY = ("*",)
-POLICY = Policy(protocols=ANY, submitters=ANY, data=ANY, min_rows=MIN_ROWS)
+POLICY = Policy(protocols=ANY, submitters=ANY, data=ANY, min_rows=MIN_ROWS, allow_open_sums=True)
+"""The owners have admitted open sums. A refusal would otherwise pass every test of what those reveal."""
 
 
 def draw_patients(site, world):

@@ -144,7 +144,8 @@ ROUNDS_AND_EVALUATION = {
     "protocols:*:over_selection": Change(2.0, "course", SAMPLED),
     "protocols:*:deadline": Change(10.0, "course", _slow_down(**{".deadline": 900.0})),
     "protocols:*:quorum": Change(1.0, "course", _crash(0.5)),
-    "protocols:*:missed_quorum": Change("skip", "course", _crash(1.0)),
+    # A secure sum would miss the quorum already in the agreement on the scaling, which cannot be skipped.
+    "protocols:*:missed_quorum": Change("skip", "course", _crash(1.0) | {"stage": hs.mean()}),
     "protocols:*:broadcast": Change(hs.quantize(bits=2)),
     "protocols:*:retrain": Change(given=_give_server_examples),
     "protocols:*:attribution": Change(Attribution("shapley"), "records"),

@@ -222,9 +222,7 @@ async def prepare_submission(fed, name):
     fields = tables.pop("deployment") | {"data": "rows"}
     fields["roles"] = {role: api.RolePlacement(**placed) for role, placed in fields.get("roles", {}).items()}
     plan, _ = plans.parse(plans.to_toml(tables), {})
-    if plan.shares:
-        plan = plan.for_parties(get_recipe(name).nodes)
-    return plan.to_toml(), fields
+    return plan.for_parties(get_recipe(name).nodes).to_toml(), fields
 
 
 async def read_results(fed, run, text):

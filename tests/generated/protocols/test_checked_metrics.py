@@ -27,7 +27,7 @@ from tests.generated.stable import stable_protocol
 
 STRICT = OutputChecker(10**6, DisclosureRules())
 METRIC = re.compile("loss|accuracy|auc|error")
-STOPPED = {"analysis": "small cell", "analysis_on_node": "small cell", "boosting": "no rows to train on"}
+STOPPED = {"boosting": "no rows to train on"}
 STOPPED |= dict.fromkeys(("retraining", "secureboost_retraining"), "no metric scores")
 STOPPED["evaluate"] = "allow no result"
 """The protocols that cannot go on when all their sums or metrics are withheld, with their errors."""
@@ -90,21 +90,24 @@ def test_no_metric_leaves_unchecked(name, folder, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("check", "skip", "leak"),
+    ("name", "check", "skip", "leak"),
     [
         (
+            "top_k",
             "client_evaluation.check_metrics",
             lambda checker, metrics, examples, count, **_: (metrics, count),
             ("SiteEvaluation", "loss"),
         ),
-        ("client.check_training_metrics", lambda checker, update, *_: update, ("Contribution", "loss")),
+        ("top_k", "client.check_training_metrics", lambda checker, update, *_: update, ("Contribution", "loss")),
+        # A secure sum hides each site's loss, so only the server's report shows it.
+        ("fedavg", "client.check_training_metrics", lambda checker, update, *_: update, ("Progress", "train_loss")),
     ],
 )
-def test_sender_that_skips_the_checker_is_caught(check, skip, leak, folder, monkeypatch):
-    assert not find_leaks("fedavg", folder, monkeypatch)
+def test_sender_that_skips_the_checker_is_caught(name, check, skip, leak, folder, monkeypatch):
+    assert not find_leaks(name, folder, monkeypatch)
 
     monkeypatch.setattr(f"hansa.horizontal.engine.{check}", skip)
-    assert leak in find_leaks("fedavg", folder, monkeypatch)
+    assert leak in find_leaks(name, folder, monkeypatch)
 
 
 def test_vectorized_round_withholds_the_same_loss_as_the_parties(monkeypatch):

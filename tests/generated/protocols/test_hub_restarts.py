@@ -102,9 +102,13 @@ async def submit(fed, folder, name, training):
     placement = tables.pop("deployment")
     del tables["data"]
 
+    # `hansa submit` fits a plan to its parties, which a secure sum of two needs.
+    plan, _ = hs.plan.parse(hs.plan.to_toml(tables), {})
+    fitted = plan.for_parties(recipes.get_recipe(name).nodes)
+
     roles = msgspec.convert(placement.get("roles", {}), dict[str, api.RolePlacement])
     parties = tuple(placement.get("parties", ()))
-    return await fed.submit(hs.plan.to_toml(tables), data=placement.get("data", ""), parties=parties, roles=roles)
+    return await fed.submit(fitted.to_toml(), data=placement.get("data", ""), parties=parties, roles=roles)
 
 
 async def restart_hub(fed):

@@ -76,12 +76,15 @@ def test_protocol_leaves_no_cycles(name, folder):
 
 @pytest.mark.parametrize("lossy", [False, True])
 @pytest.mark.parametrize(
-    "protocol",
-    [hs.decentralized.DecentralizedSGD(rounds=4), hs.FedAvg(rounds=4, cohort=6, quorum=0.2)],
-    ids=["d_psgd", "fedavg"],
+    "plan",
+    [
+        hs.Plan(hs.decentralized.DecentralizedSGD(rounds=4), LeastSquares()),
+        hs.Plan(hs.FedAvg(rounds=4, cohort=6, quorum=0.2), LeastSquares(), hs.mean()),
+        hs.Plan(hs.FedAvg(rounds=4, cohort=6, missed_quorum="skip"), LeastSquares()),
+    ],
+    ids=["d_psgd", "mean", "secure_sum"],
 )
-def test_timeouts_leave_no_cycles(protocol, lossy):
+def test_timeouts_leave_no_cycles(plan, lossy):
     tracker, settings = GarbageTracker(), {"faults": hs.simulation.FaultPlan(drop=0.1)} if lossy else {}
-    plan = hs.Plan(protocol, LeastSquares())
     hs.simulate(plan, regression([4] * 6), trackers=[tracker], progress=False, **settings).raise_if_failed()
     assert not tracker.found

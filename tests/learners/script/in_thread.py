@@ -33,7 +33,7 @@ class _ThreadSession(threading.local, Session):
         return super()._peek(folder)
 
 
-def simulate_script(script, protocol, initial, folder, parties=("a",), inputs=None, **settings):
+def simulate_script(script, protocol, initial, folder, parties=("a",), inputs=None, simulation=None, **settings):
     """Return the run of parties whose script is the function ``script(party)``, and raise what that raised."""
     folder.mkdir(exist_ok=True)
     errors = []
@@ -68,7 +68,7 @@ def simulate_script(script, protocol, initial, folder, parties=("a",), inputs=No
             thread.start()
 
         try:
-            run = try_simulate(plan, data, programs=programs, inputs=inputs or {}, progress=False)
+            run = try_simulate(plan, data, programs=programs, inputs=inputs or {}, progress=False, **(simulation or {}))
         finally:
             is_over.set()
             for thread in threads:

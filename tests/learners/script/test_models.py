@@ -94,6 +94,28 @@ def test_parties_need_equal_frozen_weights(tmp_path, initial, other, roles, is_r
     assert ("frozen weights" in run.summary()) == is_rejected
 
 
+@pytest.mark.parametrize("emulates", [True, False])
+@pytest.mark.parametrize("examples", [(1, 1, 1), (1, 7, 20)], ids=["single", "uneven"])
+@pytest.mark.parametrize("last_backbone", [0.3, 0.31])
+def test_default_secure_sum_tells_different_frozen_weights_from_rounding(tmp_path, last_backbone, examples, emulates):
+    """The sum rounds the sites' weights, and most coarsely where each has one example."""
+    models = {"a": make_probe(0.3), "b": make_probe(0.3), "c": make_probe(last_backbone)}
+    counts = dict(zip(models, examples, strict=True))
+
+    def script(party):
+        for _ in client.rounds(models[party]):
+            client.send(examples=counts[party])
+
+    simulation = {"emulate_secure_sums": emulates}
+    run = simulate_script(script, hs.FedAvg(rounds=3), make_probe, tmp_path, parties="abc", simulation=simulation)
+
+    assert run.plan.has_default_aggregation and run.plan.aggregation.is_secure
+    if last_backbone == 0.3:
+        assert run.status == "completed" and "frozen weights" not in run.summary()
+    else:
+        assert run.status == "failed" and "different frozen weights" in run.cause
+
+
 @pytest.mark.parametrize("kind", ["FULL", "DIFF"])
 def test_training_of_a_weight_that_the_run_freezes_is_not_lost_silently(tmp_path, kind):
     def script(party):

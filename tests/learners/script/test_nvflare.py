@@ -11,6 +11,7 @@ import pytest
 import hansa as hs
 from hansa.client import nvflare_helpers as helpers
 from hansa.client.nvflare_imports import MODULES
+from hansa.simulation.simulate import try_simulate
 from tests.learners.script.scripts import SCRIPT
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")]
@@ -26,7 +27,7 @@ def simulate(script, folder, **program):
     command = [sys.executable, "client.py", "--epochs", "2"]
     programs = {"p": {"command": command, "folder": folder, "retries": 0, "nvflare": True, **program}}
     data = hs.data.local({"site-1": {}, "site-2": {}})
-    return hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=2), learner), data, programs=programs)
+    return try_simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=2), learner, hs.mean()), data, programs=programs)
 
 
 def test_option_of_a_program_hides_an_installed_nvflare(tmp_path):

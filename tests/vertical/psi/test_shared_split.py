@@ -14,6 +14,7 @@ import hansa as hs
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.simulation.inputs import SavedStates
+from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
 from hansa.vertical import (
     PSI,
@@ -54,7 +55,7 @@ def load(table: pd.DataFrame = TABLE, guest: str = "random", host: str = "random
 
 def run(protocol: Any, data: dict[str, Any], **inputs: Any) -> Any:
     plan = hs.Plan(protocol, inputs={name: f"run:{name}" for name in inputs})
-    return hs.simulate(plan, data, inputs=inputs)
+    return try_simulate(plan, data, inputs=inputs)
 
 
 def list_test_ids(finished: Any, rows: int = ROWS) -> list[int]:
