@@ -24,12 +24,14 @@ from hansa.unlearning import unlearn_party
 NAMES = [f"client-{i}" for i in range(8)]
 DATA = regression([6] * 8, names=NAMES)
 LEARNER = hs.learners.Linear(optimizer=hs.SGD(0.05))
+UNSCALED = {"standardize": "none", "missing": "error"}
+"""Every party takes part in agreeing on scales, so only a run without that has checkpoints that precede a party."""
 
 
 def train(folder: Path, data: FederatedData = DATA, aggregation: Any = None, **settings: Any) -> hs.Run:
     options = {name: settings.pop(name) for name in ("keep_checkpoints", "faults") if name in settings}
     protocol = hs.FedAvg(**{"rounds": 12, "cohort": 3, **settings})
-    plan = hs.Plan(protocol, LEARNER, aggregation or hs.mean(), seed=5)
+    plan = hs.Plan(protocol, LEARNER, aggregation or hs.mean(), seed=5, preparation=UNSCALED)
     return hs.simulate(plan, data, folder=folder, progress=False, **options).raise_if_failed()
 
 
@@ -116,7 +118,7 @@ def test_membership_inference_fails_after_unlearning(tmp_path: Path) -> None:
 def test_federaser_replays_run_and_approximates_retraining(
     tmp_path: Path,
 ) -> None:
-    plan = hs.Plan(FedEraser(rounds=8, cohort=8), replace(LEARNER, epochs=4), seed=5)
+    plan = hs.Plan(FedEraser(rounds=8, cohort=8), replace(LEARNER, epochs=4), hs.mean(), seed=5)
     run = hs.simulate(plan, DATA, folder=tmp_path / "run", progress=False).raise_if_failed()
     flat = hs.simulate(replace(plan, protocol=hs.FedAvg(rounds=8, cohort=8)), DATA).raise_if_failed()
     assert run.params is not None
@@ -148,6 +150,20 @@ def test_retraining_emulates_the_secure_sum_as_the_run_did(settings, tmp_path):
     assert retrained.secure_sum_emulation == "direct"
 
 
+@pytest.mark.parametrize("is_passed", [False, True], ids=["stored plan", "passed plan"])
+def test_unlearned_parties_do_not_count_towards_the_full_quorum(is_passed, tmp_path):
+    plan = hs.Plan(hs.FedAvg(rounds=1), LEARNER, hs.mean())
+    passed = plan if is_passed else None
+    hs.simulate(plan, DATA, folder=tmp_path / "run")
+
+    first = unlearn_party(tmp_path / "run", "client-1", DATA, out=tmp_path / "first", plan=passed)
+    second = unlearn_party(tmp_path / "first", "client-2", DATA, out=tmp_path / "second", plan=passed)
+    longer = replace(plan, protocol=hs.FedAvg(rounds=2))
+    extended = hs.simulate(longer, DATA, folder=tmp_path / "second", resume=True)
+
+    assert [run.metrics["contributors"] for run in (first.run, second.run, extended)] == [7, 6, 6]
+
+
 @pytest.mark.parametrize(("seed", "is_secret"), [(None, True), (3, False)])
 def test_retraining_has_secret_noise_if_the_run_had(seed, is_secret, tmp_path):
     aggregation = hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0)
@@ -177,7 +193,7 @@ def test_unsupported_runs_are_rejected(tmp_path: Path) -> None:
         unlearn_party(tmp_path / "run", "client-1", DATA, out=tmp_path / "run")
     with pytest.raises(ConfigError, match=r"no \[data\] table"):
         unlearn_party(tmp_path / "run", "client-1", out=tmp_path / "out")
-    train(tmp_path / "single", rounds=1, cohort=8, quorum=1.0)
+    train(tmp_path / "single", rounds=1, cohort=2, sampling=hs.horizontal.Fixed(tuple(NAMES[:2])), quorum=1.0)
     with pytest.raises(ConfigError, match="without client-1, round 1 misses its quorum"):
         unlearn_party(tmp_path / "single", "client-1", DATA, out=tmp_path / "out")
     train(tmp_path / "faulty", rounds=1, faults=FaultPlan(duplicate=0.5))
@@ -224,7 +240,7 @@ def test_earlier_parties_stay_removed_when_unlearning_again_and_extending(
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["memory", "run", "file", "through another run"])
 def test_warm_start_must_be_unlearned_first(way: str, tmp_path: Path) -> None:
-    pretrained = train(tmp_path / "pretrained", rounds=2, cohort=8)
+    pretrained = train(tmp_path / "pretrained", rounds=2, cohort=8, quorum=0.8)
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=2, sampling=hs.horizontal.Fixed(("client-0", "client-1"))), LEARNER)
     start: Any = pretrained
     if way == "memory":

@@ -47,7 +47,7 @@ from hansa.simulation.parties import Earlier, assign_for_plan, resolve_for_data
 from hansa.simulation.plan_data import is_plan_data, load_data, read_shared_examples
 from hansa.simulation.recording.build import Determinants, find_mismatches, has_other_size
 from hansa.simulation.recording.influence import trace_influence
-from hansa.simulation.removed_parties import WithoutParty, split_off_removed
+from hansa.simulation.removed_parties import WithoutParty, discount_removed, split_off_removed
 from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation
 from hansa.simulation.simulate import try_simulate
@@ -170,7 +170,7 @@ def unlearn_party(
     _require_repeatable(old_run, plan, inputs)
 
     whole_data, _ = split_off_removed(load_data(plan) if data is None else data)
-    plan = resolve_for_data(plan, whole_data)
+    plan = discount_removed(resolve_for_data(plan, whole_data), whole_data.names, recorded.removed)
     role_data = assign_for_plan(plan, whole_data)
     full_data = next(iter(role_data.values()))
     _require_removable(party, full_data, recorded)

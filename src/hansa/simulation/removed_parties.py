@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import final
+from typing import Any, final
 
 import numpy as np
 import numpy.typing as npt
@@ -127,6 +127,27 @@ def split_off_removed[Data](data: Data) -> tuple[Data | FederatedData, list[str]
         removed.append(whole.names[whole.index])
         whole = whole.data
     return whole, removed
+
+
+def discount_removed(plan: Plan, names: Sequence[str], removed: Collection[str]) -> Plan:
+    """Return the plan with a quorum that the remaining parties can reach, if each round invites all of ``names``.
+
+    A removed party sends an update of weight 0. A secure sum and DP noise for clients count it, and the plain mean does not.
+    """
+    n_removed = len(set(removed).intersection(names))
+    protocol: Any = plan.get_original("protocol")
+    if not n_removed or not hasattr(protocol, "quorum") or protocol.sums:
+        return plan
+    if plan.aggregation.is_secure or plan.dp_unit == "client":
+        return plan
+
+    terms = plan.protocol.terms()
+    cohort = terms.target_contributions(names)
+    invites_all = cohort + (terms.held_out or 0) >= len(names)
+    remaining_share = (cohort - n_removed) / cohort
+    if not invites_all or not 0 < remaining_share < terms.quorum:
+        return plan
+    return replace(plan, protocol=replace(protocol, quorum=remaining_share))
 
 
 def remove_parties(plan: Plan, data: FederatedData, parties: Iterable[str]) -> FederatedData:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
@@ -31,6 +32,15 @@ _SITE_OVERHEAD: Final = 1e6
 """The most work that is repeated unasked, in rounds times cells of the table, and what a site adds to each round."""
 _TOO_LARGE: Final = "so large a job is repeated only with --set simulation.baselines=true"
 _INTERRUPTED: Final = PrivacyCost(obstacle="the run without DP was interrupted")
+
+
+def share_noise_key(alternatives: Alternatives, plan: Plan) -> Alternatives:
+    """Give the other private plan this run's secret, so that it adopts the same codebook. Its model is never released."""
+    if alternatives.other_noise is None or not plan.noise_key:
+        return alternatives
+
+    other_noise = dataclasses.replace(alternatives.other_noise, noise_key=plan.noise_key)
+    return dataclasses.replace(alternatives, other_noise=other_noise)
 
 
 def measure_privacy_cost(
