@@ -81,7 +81,8 @@ def test_other_errors_are_not_taken_for_it():
 )
 def test_simulation_says_what_to_reduce(monkeypatch, allocate, target, settings):
     monkeypatch.setattr(target, allocate)
-    run = try_simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=2), LeastSquares()), regression((6, 9)), **settings)
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), LeastSquares(), hs.mean())
+    run = try_simulate(plan, regression((6, 9)), **settings)
 
     assert run.status == "failed"
     assert "out of memory" in str(run.error) and REMEDY in str(run.error)

@@ -173,7 +173,8 @@ class CorruptLogits(ClientStage[Update, Update]):
 @pytest.mark.slow(except_for=["huge"])
 @pytest.mark.parametrize("lie", CORRUPTIONS)
 def test_byzantine_teacher_poisons_the_mean_but_not_the_median(lie: str) -> None:
-    protocol = OneShot(synthetic_examples=60, distillation=Distillation(epochs=20, optimizer=hs.Adam(0.03)))
+    distillation = Distillation(epochs=20, optimizer=hs.Adam(0.03))
+    protocol = OneShot(synthetic_examples=60, distillation=distillation, quorum=0.75)
     learner = replace(SMALL, epochs=25, optimizer=hs.Adam(0.05))
     robust = simulate(protocol, CorruptLogits(lie) | hs.median(), learner=learner)
     assert robust.metrics["test_accuracy"] > 0.85

@@ -47,7 +47,7 @@ def plan(protocol: Any) -> hs.Plan:
     ids=["each round", "never trained", "fedbn", "scaffold", "gossip"],
 )
 def test_clients_evaluate_with_local_statistics_and_never_send_them(protocol: Any, kind: Any, of: str) -> None:
-    run = hs.simulate(plan(protocol), DATA, seed=1, record=[of]).raise_if_failed()
+    run = hs.simulate(replace(plan(protocol), aggregation=hs.mean()), DATA, seed=1, record=[of]).raise_if_failed()
     assert min(scores["accuracy"] for scores in run.history[-1].parties.values()) > 0.85
     sent = [message for _, message in run.view(of).messages if isinstance(message, kind)]
     vectors = [message.model if kind is PeerModel else message.delta for message in sent]

@@ -130,7 +130,7 @@ def test_free_rider_is_flagged_and_invalid_update_gets_no_credit() -> None:
     assert run.history[1].credits["client-2"].value == 0.0
     assert "client-2: its update has 0.0% of the median norm" in run.history[1].note
     broken = poisoning.RandomUpdate(parties=("client-1",), deviation=float("1e300"))
-    run = hs.simulate(make_plan(), DATA, attacks=(broken,)).raise_if_failed()
+    run = hs.simulate(make_plan(quorum=0.75), DATA, attacks=(broken,)).raise_if_failed()
     assert run.history[1].credits.keys() == {"client-0", "client-2", "client-3"}
     assert "client-1: an update" in run.history[1].note
 

@@ -273,11 +273,11 @@ def test_no_key_of_a_secure_sum_is_used_in_two_trainings():
     plan = make_plan(hs.clip(1.0) | hs.secure_sum())
     run = hs.simulate(plan, DATA, record=["server"]).raise_if_failed()
 
-    # The two trainings of all four parties have keys for each round, and the four coalitions of three have a session each.
+    # The two trainings of all four parties, and the four coalitions of three, have a session each.
     received = [message for _, message in run.view("server").messages]
     keys = [message.masking for message in received if isinstance(message, Keys)]
     keys += [message.key for message in received if isinstance(message, SessionKey)]
-    assert len(set(keys)) == len(keys) >= 2 * (4 + 4) + 4 * 3
+    assert len(set(keys)) == len(keys) >= 2 * 4 + 4 * 3
 
 
 @slow
@@ -371,7 +371,8 @@ def test_nodes_ledgers_admit_all_trainings_under_one_budget(kind):
     else:
         protocol = hs.FedAvg(**settings)
         learner = hs.learners.Softmax(classes=2)
-    plan = hs.Plan(protocol, learner, privacy=hs.privacy.PrivacyBudget(epsilon=4.0, unit="example")).for_parties(2)
+    budget = hs.privacy.PrivacyBudget(epsilon=4.0, unit="example")
+    plan = hs.Plan(protocol, learner, hs.mean(), privacy=budget).for_parties(2)
 
     with tempfile.TemporaryDirectory() as folder:
         loopback.run(plan, data, Path(folder))

@@ -54,12 +54,11 @@ def test_simulation_and_explanation_name_the_substitute_and_each_duration(tmp_pa
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
 
     for output in ("\n".join(hs.simulate(hs.Plan.load(tmp_path / "plan.toml")).rehearsal), explain()):
-        verdict, note, chosen, admitted, others = output.splitlines()[-5:]
+        verdict, note, chosen, others = output.splitlines()[-4:]
         assert "admit" in verdict
-        assert 'align.method = "ecdh"' in note and 'scheme = "okamoto-uchiyama"' in note
-        assert '"okamoto-uchiyama" takes' in chosen
-        assert admitted.endswith('with "textbook-paillier"')
-        assert all(f'"{scheme}"' in others for scheme in ("paillier", "oblivious_transfer"))
+        assert 'align.method = "ecdh"' in note and 'scheme = "textbook-paillier"' in note
+        assert '"textbook-paillier" takes' in chosen
+        assert all(f'"{scheme}"' in others for scheme in ("okamoto-uchiyama", "paillier", "oblivious_transfer"))
         assert "published_constructions_only = false" in others
 
     (tmp_path / "shop.csv").unlink()

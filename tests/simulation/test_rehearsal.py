@@ -126,7 +126,7 @@ def test_cohort_that_leaves_out_one_person_raises_no_warning():
 @pytest.mark.slow
 def test_obstacles_are_all_named_and_do_not_stop_training(tmp_path):
     node = write_node(tmp_path, 'max_rounds = 1\nrequire_stages = ["secure_sum"]\nmin_rows = 30')
-    plan = make_training(cohort={"adults": "age >= 18"})
+    plan = make_training(aggregation=hs.mean(), cohort={"adults": "age >= 18"})
     run = hs.simulate(plan, hs.data.load(make_tables(west=20)), node=node).raise_if_failed()
 
     assert "refuse" in run.rehearsal[0]

@@ -179,7 +179,7 @@ def test_a_poisoning_attack():
 @slow
 def test_a_cohort_that_is_split_into_groups(monkeypatch):
     monkeypatch.setattr(secagg, "MAX_GROUP_SIZE", 5)
-    compare(make_plan(cohort=9)).raise_if_failed()
+    compare(make_plan(cohort=9, quorum=0.6)).raise_if_failed()  # so few parties with a full quorum are never split
     assert compare(make_plan(learner=Scripted(crashing=(6, 9, 8)), cohort=9, quorum=0.6)).status == "failed"
 
 

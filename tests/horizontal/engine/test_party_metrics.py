@@ -164,7 +164,8 @@ def test_masked_sum_equals_its_emulation(name, simulate):
 @pytest.mark.slow
 def test_sum_goes_on_without_an_absent_site(simulate):
     faults = hs.simulation.FaultPlan(partitions=(hs.simulation.NetworkPartition(("site-1",), 0.0, math.inf),))
-    run, seen = simulate(PLANS["secure"](), make_data(), faults=faults)
+    plan = replace(PLANS["secure"](), protocol=replace(FEDAVG, quorum=0.66))
+    run, seen = simulate(plan, make_data(), faults=faults)
 
     assert not seen
     assert run.metrics["party_count"] == 5

@@ -118,7 +118,7 @@ def test_other_protocols_and_learners(protocol, make, simulate):
 
 def test_site_with_a_small_class_leaves_the_others_pooled(simulate):
     data = make_data(sizes=(400, 400, 400, 32))
-    run, _ = simulate(hs.Plan(FEDAVG, Softmax()), data, "consenting")
+    run, _ = simulate(hs.Plan(FEDAVG, Softmax(), hs.mean()), data, "consenting")
     assert [each.sites for each in list_pooled(run)] == [3]
 
 

@@ -180,7 +180,8 @@ def test_the_memory_for_sorted_columns_changes_no_model(loss, monkeypatch) -> No
     """With weights, the search repeats its first round, for which the columns were sorted without them."""
     x = np.column_stack([NORMAL, UNIFORM, WEEK, NORMAL > 0])
     data = hs.data.arrays(x, NORMAL + WEEK, weights=UNIFORM).partition(hs.data.IID(), parties=3, test=0.0)
-    plan = hs.Plan(hs.FederatedGBDT(rounds=1), BoostedTrees(loss=loss, max_depth=1), hs.secure_sum())
+    protocol = hs.FederatedGBDT(rounds=1, propose_trees=loss == "squared_error")
+    plan = hs.Plan(protocol, BoostedTrees(loss=loss, max_depth=1), hs.secure_sum())
     expected = hs.simulate(plan, data).raise_if_failed().params
 
     monkeypatch.setattr(setup, "_SMALL_COPY_BYTES", 0)

@@ -32,6 +32,9 @@ def test_a_secure_sum_of_histograms_needs_no_clip():
 )
 def test_the_loss_follows_from_the_task(tmp_path, options, loss, protocol):
     write_sites(tmp_path)
+    if loss == "cox":
+        protocol += "\npropose_trees = false"
+
     inferred = hs.simulate(load_plan(tmp_path, options, protocol=protocol))
     stated = hs.simulate(load_plan(tmp_path, options, f'loss = "{loss}"', protocol))
 

@@ -336,10 +336,13 @@ def test_trees_that_cannot_be_proposed_need_a_stated_choice(tmp_path, learner):
 
 
 @pytest.mark.slow
-def test_survival_times_get_exact_histograms_by_default(tmp_path):
+def test_survival_times_get_exact_histograms_only_if_the_plan_says_so(tmp_path):
     write_sites(tmp_path)
-    plan = load_plan(tmp_path, "target=age&event=sign")
-    assert not hs.simulate(plan, progress=False).raise_if_failed().plan.protocol.propose_trees
+    with pytest.raises(ConfigError, match="set propose_trees = false"):
+        load_plan(tmp_path, "target=age&event=sign")
+
+    plan = load_plan(tmp_path, "target=age&event=sign", protocol="rounds = 3\npropose_trees = false")
+    assert hs.simulate(plan, progress=False).status == "completed"
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ def test_only_the_batches_differ_from_training_on_arrival(name, settings, monkey
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [LOSSY, SLOW_DEVICES], ids=["lossy", "devices"])
 def test_checkpoints_workers_and_recording_leave_the_batches_unchanged(settings):
-    plan = hs.Plan(replace(OVER_SELECTING, missed_quorum="skip"), BatchDependent(3))
+    plan = hs.Plan(replace(OVER_SELECTING, missed_quorum="skip"), BatchDependent(3), hs.mean())
     expected = laws.resumes_identically(plan, DATA, **settings).params.flat.tolist()
 
     for extra in ({}, {"workers": 2}, {"record": ["server", DATA.names[0]]}):

@@ -251,7 +251,7 @@ def test_worker_killed_between_rounds_fails_run() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_party_failure_is_reported_with_any_worker_count(workers: int) -> None:
-    protocol = hs.FedAvg(rounds=2, cohort=PARTIES)
+    protocol = hs.FedAvg(rounds=2, cohort=PARTIES, quorum=0.5)
     plan = hs.Plan(protocol=protocol, learner=FaultyLearner("raise everywhere"))
     run = hs.simulate(plan, DATA, workers=workers).raise_if_failed()
     assert {failure.party for failure in run.failures} == {DATA.names[5]}
