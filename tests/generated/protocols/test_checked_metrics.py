@@ -98,7 +98,12 @@ def test_no_metric_leaves_unchecked(name, folder, monkeypatch):
             lambda checker, metrics, examples, count, **_: (metrics, count),
             ("SiteEvaluation", "loss"),
         ),
-        ("top_k", "client.check_training_metrics", lambda checker, update, *_: update, ("Contribution", "loss")),
+        (
+            "top_k",
+            "local_training.check_training_metrics",
+            lambda checker, update, *_: update,
+            ("Contribution", "loss"),
+        ),
         # A secure sum hides each site's loss, so only the server's report shows it.
         ("fedavg", "client.check_training_metrics", lambda checker, update, *_: update, ("Progress", "train_loss")),
     ],

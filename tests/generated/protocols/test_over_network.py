@@ -69,8 +69,8 @@ class Trial:
             ).raise_if_failed()  # fmt: skip
 
     def check_like_the_nodes(self):
-        """Give simulated sites the cluster's output checker in place of a new node's, where the model depends on it."""
-        if self.recipe.protocol["name"] != "boosting":
+        """Give simulated sites the cluster's output checker, where the result depends on it."""
+        if self.recipe.protocol["name"] not in ("boosting", "analysis"):
             return contextlib.nullcontext()
 
         checker = schema.build(Policy, POLICY, "policy", lambda *error: pytest.fail(str(error))).output_checker
