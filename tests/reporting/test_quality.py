@@ -29,10 +29,9 @@ def write_plan(folder, target, learner, rounds=8):
         ROWS.assign(y=target)[index::3].to_csv(folder / f"site{index}.csv", index=False)
 
     protocol = '"boosting"' if learner == "boosted_trees" else '"fedavg"'
-    stage = "secure_sum" if learner == "boosted_trees" else "mean"
     (folder / "plan.toml").write_text(
         f'target = "y"\nprotocol = {{ name = {protocol}, rounds = {rounds} }}\n'
-        f'[learner]\nname = "{learner}"\n[data]\nsource = "csv:site*.csv"\n[[aggregation]]\nname = "{stage}"\n'
+        f'[learner]\nname = "{learner}"\n[data]\nsource = "csv:site*.csv"\n'
     )
     return hs.Plan.load(folder / "plan.toml")
 

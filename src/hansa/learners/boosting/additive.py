@@ -163,11 +163,17 @@ class AdditiveModel:
 
         # The first column carries the intercept, so it needs its tree even if it is constant.
         columns = [0, *(1 + np.flatnonzero(self._has_several_bands[1:])).tolist()]
-        return [
-            self._step_trees.make(column, scores[output, column], fine_hessians[output, column])
+        trees = {
+            (column, output): self._step_trees.make(column, scores[output, column], fine_hessians[output, column])
             for column in columns
             for output in range(len(point))
-        ]
+        }
+
+        for _, others in self._references:
+            for output in range(len(point)):
+                level_trees = [trees[column, output] for column in others.tolist()]
+                _share_gain(level_trees, scores[output, others], fine_hessians[output, others])
+        return list(trees.values())
 
     def _spread_to_fine_bands(self, by_band: Array) -> Array:
         return np.take_along_axis(by_band, self._containing_bands[None], axis=2)
@@ -246,6 +252,27 @@ class AdditiveModel:
             by_block[:, column, 0] = of_others
             by_block[:, column, 1] = sums[:, column, 0] - of_others
         return by_block
+
+
+def _share_gain(level_trees: Sequence[Tree], scores: Array, hessians: Array) -> None:
+    """Scale the gains of a categorical column's trees in place, so that they add up to the gain of its whole effect.
+
+    The levels exclude each other, so the sum of their own gains would depend on which level is the reference.
+
+    Args:
+        level_trees: the tree of each level but the reference.
+        scores, hessians: by level and band. Band 1 holds a level's people, and band 0 all others.
+    """
+    summed_gain = sum(tree.gain[0] for tree in level_trees)
+    if not summed_gain > 0:
+        return
+
+    effects = scores[:, 1] - scores[:, 0]
+    level_hessians = hessians[:, 1]
+    total_hessian = hessians[0].sum()
+    whole_gain = (level_hessians @ effects**2 - (level_hessians @ effects) ** 2 / total_hessian) / 2
+    for tree in level_trees:
+        tree.gain[0] *= max(whole_gain, 0.0) / summed_gain
 
 
 def _multiply(blocks: Array, vector: Array) -> Array:
