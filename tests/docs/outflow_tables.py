@@ -15,7 +15,7 @@ from hansa.core.protocol import Progress
 from tests.docs.planted_sites import walk
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "values-that-leave.md"
-SUMMED = "server, as a sum"
+SUMMED = ", as a sum"
 EVALUATIONS = {"SiteEvaluation", "ModelEvaluated", "TreeRules"}
 MASKED = {"Masked", "Remasked", "MaskedShare"}
 READERS = {"host": "hosts", "peer": "sites", "region": "edge", "observer": "report"}
@@ -74,7 +74,7 @@ def find_unlisted(rows, outflow, *, is_secure):
         kind = type(message).__name__.removesuffix("WithNotes")  # the records of a report repeat its text
         matches = [row for row in rows if kind in row.classes and set(row.functions) & set(functions)]
         if is_secure or kind in MASKED:
-            matches = [row for row in matches if (row.readers == SUMMED) == (kind in MASKED)]
+            matches = [row for row in matches if row.readers.endswith(SUMMED) == (kind in MASKED)]
         if not any(row.is_read_by(receiver) for row in matches):
             unlisted.add(f"{kind} from {functions[-1]} to {receiver}")
     return unlisted
@@ -158,7 +158,7 @@ def find_false_claims(rows, outflow, declared):
         claims |= {f"{name} sends none of its row's messages" for name in set(row.functions) - {f for _, f in proven}}
         claims |= {f"no function of its row sends {name}" for name in set(row.classes) - {kind for kind, _ in proven}}
 
-        if (row.readers == SUMMED) != bool(MASKED & set(row.classes)):
+        if row.readers.endswith(SUMMED) != bool(MASKED & set(row.classes)):
             claims.add(f"only masked messages are read as a sum, unlike {list(row.classes)}")
 
         roles = {READERS.get(role, role) for kind, role in receivers if kind in row.classes}

@@ -41,7 +41,8 @@ PRIVATE = {"privacy": {"epsilon": 3.0, "unit": "example"}, "codebook": CODEBOOK}
 NO_TRAINING_TABLE = dict.fromkeys(("target", "features", "preparation"))
 QUERY = {"protocol": {"name": "analysis", "query": STUDY}, "learner": None} | NO_TRAINING_TABLE
 HISTOGRAM = {"name": "analysis", "query": {"name": "histogram", "column": "age", "edges": [0, 55, 100]}}
-EVALUATION = {"protocol": {"name": "evaluate"}, "learner": {"name": "softmax"}}
+UNSCALED = {"preparation": {"task": "classification", "standardize": "none"}}
+EVALUATION = {"protocol": {"name": "evaluate"}, "learner": {"name": "softmax"}} | UNSCALED
 VARIANTS_OF_FEDAVG = ("fedsgd", "fedprox", "fedavgm", "fedadagrad", "fedadam", "fedyogi", "qfedavg", "ditto", "fedbuff")
 
 
@@ -74,7 +75,7 @@ HORIZONTAL = {
         "data": {"source": "site:", "sites": {site: {"path": f"sites/{site}.csv"} for site in SITES}},
         "simulation": {"programs": {"train": {"command": [sys.executable, "train.py"]}}},
     },
-    "driver": average("driver", main=REFERENCE) | DEFAULT_AGGREGATION,
+    "driver": average("driver", main=REFERENCE) | DEFAULT_AGGREGATION | UNSCALED,
     "hierarchical": average("hierarchical", edges={"region": list(SITES)}) | DEFAULT_AGGREGATION,
     "gossip": average("d_psgd") | DEFAULT_AGGREGATION | {"learner": {"name": "softmax", "metrics": ["roc_auc"]}},
     "study": QUERY,

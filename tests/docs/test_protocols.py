@@ -16,7 +16,7 @@ from hansa.privacy.threat_models import threat_model
 
 REMEDY = "if the change is intended, run `python -m docs.tools.protocols` and review the diff"
 # The page of boosting shows a run with `reveal_histograms`.
-NEED_SINGLE_UPDATES = {"boosting", "fedbuff", "fedex", "ifca"}
+NEED_SINGLE_UPDATES = {"boosting", "cyclic", "fedbuff", "fedex", "ifca"}
 
 
 @pytest.fixture(scope="module")

@@ -135,7 +135,9 @@ def test_simulated_report_in_every_state(tmp_path: Path, kind: str) -> None:
             continue  # the other peers outlive the one that reports
         folder = tmp_path / state
         trackers = [] if error is None else [Interrupt(folder, error)]
-        assert try_simulate(plan, data, folder=folder, trackers=trackers, progress=False).status == state
+        # An emulated run counts no messages.
+        run = try_simulate(plan, data, folder=folder, trackers=trackers, emulate_secure_sums=False, progress=False)
+        assert run.status == state
         pages[state] = report(folder)
     for state, page in pages.items():
         words = check_common(page, kind)
@@ -168,15 +170,14 @@ def test_compression_is_credited_only_to_a_compressing_stage(tmp_path: Path, agg
 @pytest.mark.slow
 def test_guarantee_is_green_only_with_differential_privacy(tmp_path: Path) -> None:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3), hs.learners.Softmax(), hs.clip(1.0) | hs.mean("uniform"))
-    hs.simulate(replace(plan, privacy=hs.privacy.PrivacyBudget(8.0)), DATA, folder=tmp_path / "dp", progress=False)
+    private = replace(plan, privacy=hs.privacy.PrivacyBudget(8.0))
+    hs.simulate(private, DATA, folder=tmp_path / "dp", progress=False)
+    hs.simulate(private, DATA, folder=tmp_path / "seeded", seed=1, progress=False)
     hs.simulate(
         replace(plan, aggregation=hs.clip(1.0) | hs.secure_sum()), DATA, folder=tmp_path / "sum", progress=False
     )
     assert 'class="guarantee open"' in report(tmp_path / "sum")
-    assert 'class="guarantee good"' not in report(tmp_path / "dp")  # a simulation's noise is public
-
-    status = tmp_path / "dp" / "status.json"
-    status.write_text(re.sub(r'"(has_public_noise|virtual)": ?true', r'"\1": false', status.read_text()))
+    assert 'class="guarantee good"' not in report(tmp_path / "seeded")  # its noise is public
     assert 'class="guarantee good"' in report(tmp_path / "dp")
 
 

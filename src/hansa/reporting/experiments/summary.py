@@ -167,8 +167,8 @@ class ExperimentSummary:
             return [_select_main_metric(runs)]
 
         available = self._list_metrics()
-        is_emulated = any(run.secure_sum_emulation == "direct" for run in runs)
-        if is_emulated and "bytes" in selected and "bytes" not in available:
+        emulations = {run.secure_sum_emulation for run in runs}
+        if "bytes" in selected and emulations == {"direct"}:
             raise ConfigError(
                 "these runs emulated their secure sums, so their bytes are not those of the real protocol; repeat them"
                 " with emulate_secure_sums = false under [simulation]"
