@@ -333,7 +333,6 @@ class MemoryCluster:
                     channel.reader(channel.up),
                     channel.writer(channel.down),
                     handshake.lanes_received(hello_read, link),
-                    protocol=hello_read.protocol,
                 )
 
         async def node_side() -> None:
