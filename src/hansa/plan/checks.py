@@ -112,13 +112,12 @@ def check_unclipped_sum(aggregation: Aggregation[Any, Any]) -> list[str]:
         return []
 
     bounds = [stage.bound_after(None) for stage in parts if isinstance(stage, ClientStage)]
-    known_bounds = [bound for bound in bounds if bound is not None]
-    if not known_bounds or min(known_bounds) < UNREACHED_CLIP_NORM:
+    if min((bound for bound in bounds if bound is not None), default=None) != UNREACHED_CLIP_NORM:
         return []
 
     mistake = (
         "only secure_sum with weights = 'examples' and without max_weight can add updates that are not clipped; lower"
-        f" clip_norm from {min(known_bounds):g} to just above the norm of an update"
+        f" clip_norm from {UNREACHED_CLIP_NORM:g} to just above the norm of an update"
     )
     return [mistake]
 
