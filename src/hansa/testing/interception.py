@@ -13,6 +13,7 @@ from typing import Any, Literal, TypeAlias, TypeVar, final
 from hansa.core.capabilities import Requirements, list_requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
+from hansa.core.model.scaling import ScalingRequest
 from hansa.core.party import Party, SecureSumEmulation, Senders, get_secure_sum_emulation
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.protocol import Aggregation, Protocol, ProtocolFacts, Role, get_protocol_facts
@@ -100,6 +101,11 @@ class Intercepted(Protocol):
     def allowance(self) -> Allowance | None:
         """The privacy budget that the programs enforce."""
         return self.protocol.allowance
+
+    @property
+    def scaling_request(self) -> ScalingRequest:
+        """That of the wrapped protocol, which keeps it if it comes from a plan."""
+        return self.protocol.scaling_request
 
     def can_sum_securely(self, learner: Learner) -> bool:
         # An interceptor of a training expects single updates, unless its plan names a secure sum.
