@@ -54,6 +54,7 @@ class SiteHistory:
 
         # A console asks every few seconds, so each run and each certificate is read only once.
         self._read_runs: set[str] = set()
+        self._last_start = 0.0
         self._fingerprints: dict[str, str] = {}  # by certificate
         self._met: set[tuple[str, str]] = set()  # names with their fingerprints
 
@@ -77,7 +78,8 @@ class SiteHistory:
         )
 
     def _read_started_runs(self) -> None:
-        for run in self._runs.list_started():
+        for run, began in self._runs.list_started(self._last_start):
+            self._last_start = max(self._last_start, began)
             if run not in self._read_runs:
                 self._met |= self._list_keys(self._runs.offer(run))
                 self._read_runs.add(run)

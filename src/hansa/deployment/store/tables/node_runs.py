@@ -260,9 +260,10 @@ class NodeRunTable:
         )
         return (run for (run,) in rows if self.offer(run).data == data)
 
-    def list_started(self) -> list[str]:
-        """Return the runs whose last attempt has begun on this node."""
-        return [str(run) for (run,) in self._db.read("SELECT run FROM node_runs WHERE began IS NOT NULL")]
+    def list_started(self, since: float) -> list[tuple[str, float]]:
+        """Return the runs whose last attempt has begun on this node at ``since`` or later, each with that time."""
+        rows = self._db.read("SELECT run, began FROM node_runs WHERE began >= ?", since)
+        return [(str(run), float(began)) for run, began in rows]
 
     def list_refused(self, since: float) -> list[str]:
         """Return the latest runs that were offered since a POSIX time and may have a refusal, the latest first."""
