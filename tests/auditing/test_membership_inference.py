@@ -32,7 +32,7 @@ def plan(learner: Any, aggregation: Any = None, rounds: int = 1) -> hs.Plan:
 @pytest.mark.slow
 def test_overfitted_model_leaks_members_and_secure_sum_reduces_server_leakage() -> None:
     learner = Softmax(classes=2, optimizer=hs.SGD(1.0), epochs=8)
-    result = audit_membership(plan(learner), clinics(30, 60), runs=4)
+    result = audit_membership(plan(learner, hs.mean()), clinics(30, 60), runs=4)
     assert set(result.scores) == {"loss threshold", "likelihood ratio", "gradient cosine"} and result.finding is None
     assert all(result.rate(attack, 0.1) > 0.4 for attack in result.scores)
     assert "at 1% FPR" in str(result) and "not seen: attackers with more shadow models: this one has 3" in str(result)

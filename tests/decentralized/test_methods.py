@@ -355,7 +355,8 @@ def test_crashed_peer_takes_little_mass() -> None:
 def test_fast_peers_do_not_wait_for_stragglers() -> None:
     slow = Devices(kinds=((1.0, Device(examples_per_second=100.0)),), named={"peer-3": Device(examples_per_second=1.0)})
     synchronous, asynchronous = (
-        run(method(rounds=20), devices=slow).raise_if_failed() for method in (DecentralizedSGD, GoSGD)
+        run(protocol, devices=slow).raise_if_failed()
+        for protocol in (DecentralizedSGD(rounds=20), GoSGD(rounds=20, quorum=0.5))
     )
     assert asynchronous.time < synchronous.time / 5, (asynchronous.time, synchronous.time)
     actual = models(asynchronous)

@@ -37,7 +37,7 @@ def test_discriminant_detects_property(shift: float, minimum: float, maximum: fl
 
 @pytest.mark.slow
 def test_updates_leak_class_prevalence_and_secure_sum_leaves_only_the_model() -> None:
-    plain = audit_property(hs.Plan(ROUND, LEARNER), clinics(), runs=8)
+    plain = audit_property(hs.Plan(ROUND, LEARNER, hs.mean()), clinics(), runs=8)
     assert plain.label == 2 and plain.view is not None and plain.view > 0.9 and plain.model > 0.9
     few = hs.FedAvg(rounds=1, cohort=3, evaluation=hs.Evaluation(parties=0))
     secure = audit_property(hs.Plan(few, LEARNER, hs.clip(1.0) | hs.secure_sum()), clinics(), runs=8)
