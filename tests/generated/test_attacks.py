@@ -93,7 +93,7 @@ def test_attack_changes_updates_and_harms_the_mean_or_says_so(name: str, parties
     assert bool(issued) == is_harmless
     for text in (issued, run.summary(), report):
         assert ("did not harm the plain mean" in text) == is_harmless
-    assert "knowledge" in run.summary() and "knowledge" in report
+    assert " knows " in run.summary() and " knows " in report
 
 
 NEEDS_SPECIAL_MODEL = ("fedbn", "fedex_lora", "flora", "hetlora", "rolora")

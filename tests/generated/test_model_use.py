@@ -165,7 +165,10 @@ def test_warm_start_matches_columns_by_name(name, relation, tmp_path, tmp_path_f
 def test_weight_equals_duplicated_row(name, tmp_path_factory):
     predictions = []
     for table in RELATIONS["duplicate"](generate("strings")):
-        folder, plan = tmp_path_factory.mktemp("table"), plan_averaging(horizontal.LEARNERS[name]())
+        folder = tmp_path_factory.mktemp("table")
+
+        # The scales on which the sites would agree count rows, and not their weights.
+        plan = plan_averaging(horizontal.LEARNERS[name](), preparation={"standardize": "none"})
         predictions.append(predict(train(plan, table, folder, standardize="none"), table, folder))
     np.testing.assert_allclose(*predictions, atol=1e-5)
 

@@ -31,7 +31,10 @@ def describe(plan, parties=3):
     ("words", "plan"),
     [
         ("Cox", hs.Plan(hs.FederatedGBDT(propose_trees=False), BoostedTrees("cox"), hs.secure_sum())),
-        ("absolute error", hs.Plan(hs.FederatedGBDT(), BoostedTrees("absolute_error"), hs.secure_sum())),
+        (
+            "absolute error",
+            hs.Plan(hs.FederatedGBDT(propose_trees=False), BoostedTrees("absolute_error"), hs.secure_sum()),
+        ),
         ("bagging", hs.Plan(hs.FederatedGBDT(cyclic=True), BoostedTrees(), hs.secure_sum())),
         ("for each client", hs.Plan(hs.FederatedGBDT(reveal_histograms=True), BoostedTrees())),
     ],

@@ -15,10 +15,10 @@ from hansa.core.introspection import get_field_values
 from hansa.core.message import encode
 from hansa.core.protocol import BatchFacts, Protocol, ProtocolFacts, get_protocol_facts
 from hansa.core.protocol.role import find_row_dependence
-from hansa.deployment.store.tables.runs import decode_description
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.deployment.wire.worker_messages import Described
 from hansa.deployment.worker.description import _summarize_role
+from hansa.migrations.home.control_messages import read_description
 from hansa.migrations.home.summaries import complete_summary
 from tests.generated.protocols.recipes import NAMES, get_recipe, write_plan
 
@@ -111,5 +111,5 @@ def test_description_stored_by_an_earlier_release_gets_its_row_dependence(name, 
     stored = Described(plan.to_toml(), name, summary_of(plan), summaries, {})
 
     declared = find_row_dependence(roles.values())
-    inferred = decode_description(encode(stored)).row_dependence
+    inferred = read_description(encode(stored)).row_dependence
     assert inferred == declared or (declared, inferred) == ("journal", "state")

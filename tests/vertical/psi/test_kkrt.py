@@ -173,5 +173,5 @@ def test_malformed_message_fails_run() -> None:
                 message = msgspec.structs.replace(message, **{name: change(getattr(message, name))})
             return message
 
-        outcome = hs.simulate(hs.Plan(tampered(FAST, rewrite)), two_party_data())
+        outcome = try_simulate(hs.Plan(tampered(FAST, rewrite)), two_party_data())
         assert pattern in outcome.summary(), (kind, outcome.summary())
