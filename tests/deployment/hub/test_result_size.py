@@ -9,7 +9,7 @@ from torch import nn
 
 from hansa.deployment.guard.policy import HubPolicy
 from hansa.deployment.machine.settings import HubLimits, HubSettings
-from tests.deployment.federation import ANYTHING, TWO, drive, federation
+from tests.deployment.federation import ANYTHING, MEAN, TWO, drive, federation
 
 pytestmark = pytest.mark.slow
 
@@ -40,11 +40,17 @@ def test_result_fits_or_run_is_refused_before_training(tmp_path):
         async with federation(tmp_path, TWO, hub=hub, policy=replace(ANYTHING, allowed_imports=("*",))) as fed:
             model = await fed.run(make_plan("make_frozen"))
             assert model.layout.names == ("0.weight", "0.bias", "2.weight", "2.bias") and model.layout.frozen
-            for name, remedy in (("make_large", "train fewer parameters"), ("make_half_as_large", "keep_best")):
-                run = await fed.submit(make_plan(name))
+
+            without_best = make_plan("make_half_as_large", "keep_best = false")
+            for plan, remedy in (
+                (make_plan("make_large"), "train fewer parameters"),
+                (make_plan("make_half_as_large"), "keep_best"),
+                (without_best, "in the secure sum"),
+            ):
+                run = await fed.submit(plan)
                 view = await fed.end(run)
                 assert view.status == "failed" and "[limits] max_message_size" in view.cause and remedy in view.cause
                 assert not await fed.events(run, "round")
-            await fed.run(make_plan("make_half_as_large", "keep_best = false"))
+            await fed.run(without_best + MEAN)
 
     drive(scenario())

@@ -923,6 +923,25 @@ def _reset_downlink(state: RoundState) -> RoundState:
     return replaced(state, broadcast=replaced(state.broadcast, held={}))
 
 
+def _require_masked_update_fits(me: Party, params: Params, aggregation: Aggregation[Any, Any]) -> None:
+    """Check the message limit for a secure sum with the weights of the mean, in which each parameter takes 8 bytes.
+
+    The hub would otherwise refuse every update, and the first round would wait for its deadline.
+    """
+    *client_stages, last_stage = stages(aggregation)
+    may_compress = len(client_stages) > 1
+    if may_compress or not get_stage_facts(last_stage).follows_algorithm:
+        return
+
+    size = 8 * params.size
+    limit = me.max_message_bytes
+    if limit and size > limit:
+        raise ConfigError(
+            f"message too large: an update takes {size:,} bytes in the secure sum, but [limits] max_message_size of"
+            f" {me.name!r} is {limit:,}; ask the machine's owner to raise it, or train fewer parameters"
+        )
+
+
 def _init_state(
     protocol: Synchronous,
     algorithm: Algorithm,
@@ -941,6 +960,7 @@ def _init_state(
     slots = roster_change.init_slots(algorithm, params)
     if protocol.evaluation.stores_best(protocol.rounds, len(me.data.test) > 0):
         require_fits(me, params, 2, "set evaluation.keep_best = false")
+    _require_masked_update_fits(me, params, aggregation)
 
     # A model that never changes is sent to each client once, so the server records who holds it.
     downlink = None if algorithm.sends_model else Broadcast(params)
