@@ -45,6 +45,8 @@ optimizer = { name = "sgd", learning_rate = 0.05 }
 [preparation]
 standardize = "none"
 missing = "error"
+[[aggregation]]
+name = "mean"
 """
 
 

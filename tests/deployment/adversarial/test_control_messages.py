@@ -91,7 +91,7 @@ def test_answers_per_run_are_limited(tmp_path: Path) -> None:
 def test_plan_too_large_for_packet_is_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
-            large = FEDAVG.replace('"trial"', f"'{'𝕏' * (MAX_PACKET // 4 - 1000)}'")
+            large = FEDAVG.replace('"trial"', f"'{'𝕏' * (MAX_PACKET // 4 - 10_000)}'")
             for name, data in (("", ""), ("short", "short")):
                 with pytest.raises(ConfigError, match=r"at most 200 characters|offer too large"):
                     await fed.caller.ask(api.Submit(large, name=name, data=data), api.Submitted)

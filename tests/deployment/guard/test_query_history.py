@@ -230,7 +230,7 @@ def test_queries_without_sketches_are_evaluated_once(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keeps_definitions", [True, False])
-def test_kept_definitions_cover_their_own_variables(tmp_path, keeps_definitions):
+def test_kept_definitions_do_not_cover_a_difference_that_the_owner_has_not_seen(tmp_path, keeps_definitions):
     variables = {"valid": "CASE WHEN age > 20 THEN cd4 END"}
 
     async def scenario():
@@ -241,7 +241,7 @@ def test_kept_definitions_cover_their_own_variables(tmp_path, keeps_definitions)
             assert await settle(fed, first) == "completed"
             return (await submit(fed, make_query("valid", variables=variables)))[1]
 
-    assert drive(scenario()) == ("completed" if keeps_definitions else "pending")
+    assert drive(scenario()) == "pending"
 
 
 @pytest.mark.slow

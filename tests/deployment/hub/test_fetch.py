@@ -18,7 +18,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.transport.hub_client import FILES, calling
 from hansa.deployment.wire import api
 from hansa.errors import LinkError, NotAuthorized
-from tests.deployment.federation import PLAN, TWO, drive, federation
+from tests.deployment.federation import MEAN, PLAN, TWO, drive, federation
 
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
 DIVERGING = (
@@ -61,7 +61,7 @@ def test_fetch_returns_model_metrics_and_traffic(tmp_path: Path) -> None:
     async def scenario() -> None:
         (tmp_path / "fed").mkdir()
         async with federation(tmp_path / "fed") as fed:
-            run = await fed.submit(DIVERGING)
+            run = await fed.submit(DIVERGING + MEAN)
             await fed.end(run)
             out = tmp_path / "out"
             out.mkdir()
@@ -76,8 +76,8 @@ def test_fetch_returns_model_metrics_and_traffic(tmp_path: Path) -> None:
             assert len(rounds) >= 4
             traffic = json.loads((out / "messages.json").read_text())
             contributions = sum(record["metrics"].get("contributors", 0) for record in rounds)
-            assert traffic["Masked"]["messages"] == traffic["TrainTask"]["messages"] == contributions > 0
-            assert traffic["Masked"]["bytes"] > contributions * sum(tensor.nbytes for tensor in model.values())
+            assert traffic["Contribution"]["messages"] == traffic["TrainTask"]["messages"] == contributions > 0
+            assert traffic["Contribution"]["bytes"] > contributions * sum(tensor.nbytes for tensor in model.values())
             best = load_file(out / "best.safetensors")
             losses = [record["metrics"]["party_loss"] for record in rounds]
             assert rounds[-1]["metrics"]["best_round"] == losses.index(min(losses)) < 4

@@ -21,7 +21,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import Sending
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import ConfigError, HansaError, IdentityError, NotAuthorized, StoreError
-from tests.deployment.federation import TWO, drive, federation, refusal
+from tests.deployment.federation import MEAN, TWO, drive, federation, refusal
 from tests.deployment.hub.runs import FEDAVG, get_record, start_long_run
 
 
@@ -116,7 +116,7 @@ def test_no_messages_or_programs_remain_after_runs_end(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
             for server in ("hub", "node-1"):
-                await fed.run(FEDAVG, server=server)
+                await fed.run(FEDAVG + MEAN, server=server)
             databases = [fed.hub.database, *(node.database for node in fed.nodes.values())]
             await fed.until(
                 lambda: all(database.read("SELECT count(*) FROM outbox") == [(0,)] for database in databases),
@@ -124,10 +124,16 @@ def test_no_messages_or_programs_remain_after_runs_end(tmp_path: Path) -> None:
             )
             for node in fed.nodes.values():
                 assert node.supervisor.programs() == 0
-                # A FedAvg client stores no state; the server stores its model.
+                # The client of a plain mean stores no state; the server stores its model.
                 expected = [("server",)] if node.name == "node-1" else []
                 assert node.database.read("SELECT party FROM programs") == expected
             assert fed.hub.supervisor.programs() == 0
+
+            # The client of a secure sum keeps a state, but not the secret of its masks.
+            await fed.run(FEDAVG)
+            await fed.until(lambda: not any(node.active for node in fed.nodes.values()), "the nodes are free")
+            for node in fed.nodes.values():
+                assert set(node.database.read("SELECT live, secret FROM programs")) == {(0, b"")}
 
     drive(scenario())
 

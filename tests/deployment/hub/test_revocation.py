@@ -20,7 +20,7 @@ from hansa.deployment.wire.packets import Recall, Start
 from hansa.deployment.wire.sealing import Envelope, seal
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import SealError
-from tests.deployment.federation import PLAN, Federation, drive, federation, iris, refusal
+from tests.deployment.federation import MEAN, PLAN, Federation, drive, federation, iris, refusal
 
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 3")
 LONG = FEDAVG.replace("rounds = 3", "rounds = 400")
@@ -139,9 +139,9 @@ def test_revocation_applies_to_unexamined_offer(tmp_path: Path) -> None:
             tmp_path, iris(3), start=["node-0", REVOKED], limits=NodeLimits(max_concurrent_runs=1)
         ) as fed:
             node = fed.nodes["node-0"]
-            first = await fed.submit(LONG)
+            first = await fed.submit(LONG + MEAN)
             await fed.until(lambda: node.runs.state(first) == "accepted", "it waits for the others")
-            second = await fed.submit(LONG, server=REVOKED)
+            second = await fed.submit(LONG + MEAN, server=REVOKED)
             await fed.until(lambda: node.runs.state(second) == "offered", "it waits for its turn")
             node._control(Recall([REVOKED]))
             assert node.runs.recalled(first) == frozenset(), "the two nodes do not communicate in this run"
@@ -159,7 +159,7 @@ def test_revocation_applies_to_unexamined_offer(tmp_path: Path) -> None:
 def test_revoking_unrelated_names_is_harmless(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, iris(3)) as fed:
-            run = await fed.submit(LONG)
+            run = await fed.submit(LONG + MEAN)
             node = fed.nodes["node-0"]
             await fed.until(lambda: run in node.active, "it begins")
             node._control(Recall(["", "../../x", "node-2", "x" * 10_000] * 40))

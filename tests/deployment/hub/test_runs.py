@@ -28,6 +28,8 @@ from tests.deployment.federation import ANYTHING, MEAN, PLAN, TWO, Federation, d
 from tests.deployment.hub.runs import FEDAVG, LONG, get_answers, get_record, wait_for_round
 
 FEDBUFF = PLAN.format(name="fedbuff").replace("cohort = 4", "concurrency = 3\nbuffer_size = 1")
+ONE_OF_TWO = LONG.replace("cohort = 2", "cohort = 2\nquorum = 0.5") + MEAN
+"""A long run that can go on without one of its two clients."""
 SECURE_BOOSTING = """
 protocol = { name = "boosting", rounds = 1 }
 learner = { name = "boosted_trees" }
@@ -84,7 +86,9 @@ def test_refusal_by_min_parties_names_the_quorum_that_the_nodes_accept(tmp_path:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=[]) as fed:
             for name in ("node-0", "node-1"):
-                await fed.start_node(name, fed.settings(name, policy=replace(ANYTHING, min_parties=2)))
+                await fed.start_node(
+                    name, fed.settings(name, policy=replace(ANYTHING, min_parties=2, allow_open_sums=True))
+                )
 
             half = FEDAVG.replace("cohort = 2", "cohort = 2\nquorum = 0.5") + MEAN
             view = await fed.end(await fed.submit(half))
@@ -539,7 +543,7 @@ def test_run_fails_when_server_node_stays_offline(restart: bool, tmp_path: Path)
 def test_events_report_disconnect_and_reconnect(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
-            run = await fed.submit(LONG)
+            run = await fed.submit(ONE_OF_TWO)
             await wait_for_round(fed, run, 1)
             await fed.stop_node("node-1")
             fed.hub.runs.running.absentees._report("node-1")  # skip the grace period for brief disconnections
@@ -587,7 +591,7 @@ def test_decentralized_run_reports_a_lost_peer(others_finished: bool, tmp_path: 
 def test_control_messages_for_foreign_parties_are_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, start=["node-0", "node-1"]) as fed:
-            run = await fed.submit(LONG, parties=("node-0", "node-1"), name="theirs")
+            run = await fed.submit(ONE_OF_TWO, parties=("node-0", "node-1"), name="theirs")
             await wait_for_round(fed, run, 1)
             receive, frame = partial(refusal, fed.hub.runs.receive), encode(Progress(1, {}, {}))
             assert "hosts none of its parties" in receive("node-3", Trouble(run, 1, "server", "E", "x", fatal=True))

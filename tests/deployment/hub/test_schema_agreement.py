@@ -230,6 +230,7 @@ def test_no_budget_is_spent_on_a_model_that_could_not_be_used(tmp_path: Path) ->
         SHORT.replace("batch_size = 36", "batch_size = 6")
         + '[privacy]\nunit = "example"\nepsilon = 3.0\ndelta = 1e-5\n'
     )
+    private += '[preparation]\nmissing = "drop"\n'  # a fill would need a codebook entry for every column
     private += '[codebook]\nward.categories = ["day", "icu", "surgery"]\nsick.categories = ["no", "yes"]\n'
     policy = replace(ANYTHING, max_epsilon={DATA: 50.0}, min_batch_size=1)
 
@@ -251,6 +252,7 @@ def test_a_fetched_model_computes_the_variables_of_its_plan(tmp_path: Path) -> N
     plan += (
         '[variables]\nband = { from = "age", cut = [0, 18, 120], labels = ["child", "adult"] }\nseen = "MONTH(seen)"\n'
     )
+    plan += '[preparation]\nmissing = "error"\nstandardize = "none"\n'  # so the features are the variables themselves
     bindings = {}
     for site, (header, wards) in {"north": ("age,seen,ward,sick", "ab"), "south": ("AGE,SEEN,WARD,SICK", "Bc")}.items():
         rows = [f"{row + 3},{row % 28 + 1}/{row % 12 + 1}/2020,{wards[row % 2]},{row // 18}\n" for row in range(36)]
@@ -277,6 +279,7 @@ async def list_published(fed: Federation) -> NodeList:
     return await fed.caller.ask(ListNodes(), NodeList)
 
 
+@pytest.mark.filterwarnings("ignore:column 'ward' holds a category")  # a worker process only logs it
 def test_a_drafted_codebook_trains_and_holds_only_what_owners_publish(tmp_path: Path) -> None:
     share = ("columns", "categories", "classes")
     bindings = bind_sites(tmp_path, publish=True, share=share)

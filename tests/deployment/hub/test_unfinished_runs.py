@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 FEDAVG = PLAN.format(name="fedavg").replace("rounds = 3", "rounds = 900")
 TREES = """
-protocol = { name = "boosting", rounds = 900 }
+protocol = { name = "boosting", rounds = 900, propose_trees = false }
 learner = { name = "boosted_trees", max_depth = 2 }
 aggregation = [{ name = "secure_sum" }]
 """

@@ -16,7 +16,7 @@ from hansa.errors import QuorumNotReached
 from hansa.horizontal import Cyclic, Scaffold
 from hansa.simulation import FaultPlan
 from hansa.simulation.simulate import try_simulate
-from tests.deployment.federation import PLAN, drive, federation, iris
+from tests.deployment.federation import MEAN, PLAN, drive, federation, iris
 
 
 def train_once(fed):
@@ -86,7 +86,7 @@ def test_only_skipped_training_fails(report, fails):
 @pytest.mark.parametrize("server", ["hub", "node-0"])
 def test_run_on_nodes_fails_and_no_model_is_fetched(server, tmp_path):
     settings = 'cohort = 3\nquorum = 1.0\ndeadline = 0.000001\nmissed_quorum = "skip"'
-    plan = PLAN.format(name="fedavg").replace("cohort = 4", settings)
+    plan = PLAN.format(name="fedavg").replace("cohort = 4", settings) + MEAN
 
     async def scenario():
         async with federation(tmp_path) as fed:

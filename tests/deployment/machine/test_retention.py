@@ -635,7 +635,8 @@ def test_node_deletion_is_atomic_across_crash(tmp_path: Path, monkeypatch: pytes
 
 def _samples(data: bytes) -> list[bytes]:
     """Return short samples of a frame, which can be found even if it spans database pages."""
-    return [data[at : at + 64] for at in range(0, len(data) - 64, 512)][1:] or [data[-64:]]
+    samples = [data[at : at + 64] for at in range(0, len(data) - 64, 512)][1:] or [data[-64:]]
+    return [sample for sample in samples if any(sample)]  # every database has a run of zeros
 
 
 def _files_containing(home: Path, samples: Sequence[bytes]) -> set[str]:

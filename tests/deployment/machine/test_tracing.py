@@ -15,7 +15,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import round_of
 from hansa.deployment.wire.worker_messages import Began, Body, Ended, Failed, Sent, Step, Stepped
 from hansa.monitoring.spans import Span, trace_of
-from tests.deployment.federation import PLAN, drive, federation, iris
+from tests.deployment.federation import MEAN, PLAN, drive, federation, iris
 
 NOISY = """
 [[aggregation]]
@@ -38,7 +38,7 @@ def test_round_is_one_trace_unless_cohorts_are_secret(tmp_path: Path) -> None:
         async with federation(tmp_path, iris(2), add_span=spans.append) as fed:
             plan = PLAN.format(name="fedavg")
             secret_plan = plan.replace("cohort = 4", 'cohort = 1\nsampling = "poisson"\nmissed_quorum = "skip"') + NOISY
-            runs = [await fed.submit(text) for text in (plan.replace("cohort = 4", "cohort = 2"), secret_plan)]
+            runs = [await fed.submit(text) for text in (plan.replace("cohort = 4", "cohort = 2") + MEAN, secret_plan)]
             assert [(await fed.end(run)).status for run in runs] == ["completed"] * 2
             return runs[0], runs[1]
 

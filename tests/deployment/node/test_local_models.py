@@ -170,6 +170,7 @@ async def fetch_personalized(fed: Federation, node: str, run: str, folder: Path)
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:A secure sum of two sites")
 def test_personalized_model_matches_simulation(tmp_path: Path) -> None:
     """Given the same global model, it equals the simulator's; bit for bit if the party fine-tunes."""
 

@@ -18,7 +18,7 @@ from hansa.deployment.machine.settings import NodeLimits, NodeSettings, parse
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import Answer, End, Offer, Sending, control
 from hansa.errors import ConfigError, IdentityError, LinkError, StoreError
-from tests.deployment.federation import ANYTHING, PLAN, TWO, Federation, drive, federation, refusal
+from tests.deployment.federation import ANYTHING, MEAN, PLAN, TWO, Federation, drive, federation, refusal
 
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
 LONG = FEDAVG.replace("rounds = 3", "rounds = 400")
@@ -329,7 +329,9 @@ def test_run_time_limit_persists_across_restarts(tmp_path: Path) -> None:
     async def scenario() -> None:
         now[0] = time.time()
         async with federation(tmp_path, TWO, clock=lambda: now[0], limits=limits) as fed:
-            run = await fed.submit(LONG.replace("cohort = 2", "cohort = 2\nquorum = 0.5"))  # it outlasts the node
+            run = await fed.submit(
+                LONG.replace("cohort = 2", "cohort = 2\nquorum = 0.5") + MEAN
+            )  # it outlasts the node
             await fed.until(lambda: current_round(fed, run) >= 1, "the run starts")
 
             async def remaining_time() -> float:

@@ -204,7 +204,7 @@ def test_review_states_what_the_run_does(tmp_path: Path) -> None:
 
 
 async def check_horizontal(fed: Federation) -> None:
-    plain, text = await review_and_run(fed, FEDAVG + '[data]\nsource = "sklearn:iris"\nparties = 3\n')
+    plain, text = await review_and_run(fed, FEDAVG + MEAN + '[data]\nsource = "sklearn:iris"\nparties = 3\n')
     assert all(words in text["data"] for words in ("120 rows", "table.csv", "age ldl", "sick", "ignores the files"))
     assert "readable by their receiver" in text["leaves"] and "test examples" in text["leaves"]
     assert "the hub stores the model" in text["audience"]
@@ -222,7 +222,7 @@ async def check_horizontal(fed: Federation) -> None:
 
 
 async def check_others(fed: Federation) -> None:
-    _, text = await review_and_run(fed, FEDAVG, server="node-1")
+    _, text = await review_and_run(fed, FEDAVG + MEAN, server="node-1")
     assert "To node-1 (server)" in text["leaves"] and "(node-1) sees every update" in text["guarantee"]
     assert "stays with its owner: node-1" in text["audience"] and "hub stores" not in text["audience"]
 

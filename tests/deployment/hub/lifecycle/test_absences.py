@@ -72,9 +72,11 @@ def test_run_completes_without_an_offline_node(name, server, after, tmp_path, mo
 
 @slow
 def test_result_equals_simulation_with_that_party_cut_off(tmp_path, monkeypatch):
+    plan = FEDAVG.replace("cohort = 4", "cohort = 4\nquorum = 0.75")
+
     async def scenario():
         async with federation(tmp_path, hub=SHORT_GRACE) as fed:
-            run = await start_and_kill(fed, monkeypatch, FEDAVG)
+            run = await start_and_kill(fed, monkeypatch, plan)
             await fed.stop_hub(crash=True)  # the restarted hub does not know whom the round has invited
             await fed.start_hub(HubSettings(limits=HubLimits(offline_timeout=3600.0)))
             await fed.until(lambda: fed.hub.nodes() == 3)
@@ -83,7 +85,7 @@ def test_result_equals_simulation_with_that_party_cut_off(tmp_path, monkeypatch)
             return fed.model(run)
 
     faults = hs.simulation.FaultPlan(partitions=(hs.simulation.NetworkPartition(("node-1",), 0.0, np.inf),))
-    expected = hs.simulate(hs.plan.parse(FEDAVG, {})[0], iris(), faults=faults).params
+    expected = hs.simulate(hs.plan.parse(plan, {})[0], iris(), faults=faults).params
     np.testing.assert_allclose(drive(scenario(), PATIENCE).flat, expected.flat, atol=1e-6)
 
 
@@ -104,7 +106,7 @@ def test_round_waits_for_a_node_that_returns(plan, hub, parties, tmp_path, monke
             undisturbed = await fed.run(plan)
             run = await start_and_kill(fed, monkeypatch, plan)
             await asyncio.sleep(0.3)
-            assert get_record(fed, run).round == 0
+            assert get_record(fed, run).status == "running" and not get_record(fed, run).round
             await fed.start_node("node-1")
             assert (await fed.end(run)).status == "completed"
             np.testing.assert_allclose(fed.model(run).flat, undisturbed.flat, atol=1e-6)
