@@ -98,6 +98,7 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
         preload()  # before PyTorch is imported, because a use of it could start threads or a GPU, which a fork breaks
     for module in ("hansa.plan", *arguments[1:]):
         importlib.import_module(module)
+    fork_by_default()  # a fork server does this once, so that no worker has to import multiprocessing
     gc.freeze()  # or the first collection would traverse all that was imported
     gc.enable()  # the module ``__main__`` has paused it
 
@@ -109,7 +110,6 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
 
     _raise_oom_score()
     link.set_inheritable(False)
-    fork_by_default()
 
     try:
         asyncio.run(_serve(link, load or _load_binding))
