@@ -155,7 +155,7 @@ def test_memory_of_summary_statistics_in_tables(rows_per_party, budget):
     """The typed columns take 1.25 tables. Only small parties share a matrix in float64, which takes two more."""
     x = np.random.default_rng(0).standard_normal((50 * rows_per_party, 10), np.float32)
     names = [f"x{column}" for column in range(10)]
-    plan = hs.Plan(Analysis(query=Statistics(tuple(names))))
+    plan = hs.Plan(Analysis(query=Statistics(tuple(names))), aggregation=hs.mean())
 
     def partition(rows):
         return hs.data.arrays(rows, rows[:, 0] > 0, features=names).partition(hs.data.IID(), parties=50)

@@ -342,7 +342,7 @@ class SecureSum(SecureSumBase[S]):
 
     def _is_unclipped(self, clip_norm: float) -> bool:
         """Return whether the sum has the form of the default one, whose clip norm only stands for no clipping."""
-        return self._has_uncapped_weights and clip_norm == UNREACHED_CLIP_NORM
+        return clip_norm == UNREACHED_CLIP_NORM and self._has_uncapped_weights
 
     @property
     def weighting(self) -> str:
