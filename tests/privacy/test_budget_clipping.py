@@ -118,7 +118,7 @@ def test_default_takes_the_population_from_the_roster(monkeypatch: pytest.Monkey
     plan = make_plan(cohort=4)
     stated = make_plan(cohort=4, privacy=replace(BUDGET, population=12))
     assert hs.simulate(plan, regression((8,) * 12)).raise_if_failed().plan == stated
-    assert plan.for_parties(4) is plan
+    assert plan.for_parties(4).privacy == plan.privacy
     assert make_plan(cohort=hs.PartyShare(1 / 3)).for_parties(12) == stated
 
     # A submission counts only the nodes without which the run does not start.

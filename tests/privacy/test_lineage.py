@@ -126,10 +126,10 @@ def test_ancestor_without_total_epsilon_is_not_covered():
 
 @pytest.mark.slow
 def test_chain_composes_in_summary_report_and_card():
-    train("a", True)
-    train("b", True, "run:a")
+    train("a", True, seed=0)
+    train("b", True, "run:a", seed=0)
     shutil.rmtree("runs/a")
-    run = train("c", True, "run:b")
+    run = train("c", True, "run:b", seed=0)
     text = "epsilon 6 at delta 3e-05, example-level, add/remove adjacency, composed with run a, run b"
     card = model_card(hs.read_run("runs/c"))
     for shown in (run.summary(), card, Path("runs/c/report.html").read_text(encoding="utf-8"), run.statement.guarantee):

@@ -1,6 +1,7 @@
 """The stated epsilon of a whole run, against the PLD accountant of dp-accounting on the noise that the run adds."""
 
 from collections import Counter
+from dataclasses import replace
 
 import dp_accounting as dp
 import pytest
@@ -105,7 +106,8 @@ def test_a_query_has_the_noise_of_the_library(epsilon):
 @pytest.mark.slow
 def test_a_repetition_beyond_the_budget_costs_a_tree(tmp_path, releases, monkeypatch):
     write_sites(tmp_path)
-    plan = read_trees(tmp_path, protocol=", quorum = 0.5")
+    # A secure sum cannot go on with two of three sites.
+    plan = replace(read_trees(tmp_path, protocol=", quorum = 0.5"), aggregation=hs.mean())
     add_noise = RecordLevelDP.hidden
 
     def drop_out(self, me, sums, deviation, round):

@@ -145,7 +145,8 @@ def test_slopes_of_survival_models_give_no_exact_value(first, terms, family):
 )
 def test_training_gives_her_value_only_under_the_trusted_profile(columns, profile, monkeypatch):
     learner = hs.learners.Linear(optimizer=hs.SGD(1e-4), batch_size=PATIENTS)
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=len(SITES)), learner)
+    # The oracle needs numbers that are linear in her value, which a standardized target is not.
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=len(SITES)), learner, preparation={"standardize": "none"})
     policy = replace(POLICY, profile=profile, learners=("linear",))
     monkeypatch.setattr(import_module("hansa.simulation.simulate"), "choose_checker", lambda *_: policy.output_checker)
 

@@ -102,7 +102,7 @@ def test_no_metric_leaves_unchecked(name, folder, monkeypatch):
             "top_k",
             "local_training.check_training_metrics",
             lambda checker, update, *_: update,
-            ("Contribution", "loss"),
+            ("Coded", "loss"),
         ),
         # A secure sum hides each site's loss, so only the server's report shows it.
         ("fedavg", "client.check_training_metrics", lambda checker, update, *_: update, ("Progress", "train_loss")),
