@@ -23,10 +23,11 @@ FOREIGN = (
     "presentation/svg_charts.py",
     "console/",
     "config/bundles/requirements.py",
+    "starter/script_epochs.py",
 )
-"""Strings for old releases, style sheets, whose variables look like options, and the options of pip."""
+"""Strings for old releases, style sheets, whose variables look like options, and the options of pip and of users' scripts."""
 OTHER_PROGRAMS = re.compile(
-    r"\b(pip|uv|git|ssh-keygen|torchrun|openssl|systemctl|flwr|docker|pg_\w+|ots|age|chmod|python|createdb|tensorboard|Ray)\b"
+    r"\b(pip|uv|git|ssh-keygen|torchrun|openssl|systemctl|flwr|[Dd]ocker|pg_\w+|ots|age|chmod|python|createdb|tensorboard|Ray)\b"
 )
 
 

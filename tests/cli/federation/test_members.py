@@ -99,7 +99,9 @@ def test_submit_approve_fetch_and_audit(federation: Federation) -> None:
     assert not (federation.home("hub") / "runs" / run).exists()
 
     flows = json.loads(federation.ask("audit", "--json", home="hospital-a"))
-    assert sum(flow["messages"] for flow in flows if "update" in flow["discloses"]) == 3
+    assert not any("update" in flow["discloses"] for flow in flows)
+    masked_sums = sum(flow["messages"] for flow in flows if "masked vector" in flow["discloses"])
+    assert masked_sums >= 3  # one for each round, and those of the evaluation
     head = federation.ask("audit", "head", home="hospital-a").strip()
     assert "log intact" in federation.ask("audit", "verify", "--head", head, home="hospital-a")
     (federation.place / "record.proof").write_text(federation.ask("audit", "prove", "1", home="hospital-a"))
