@@ -43,7 +43,7 @@ def test_training_gives_the_run_of_a_simulation(tmp_path: Path) -> None:
         assert fed.check(PLAN) == [] and not fed.jobs()
         recorder, simulated, table = Recorder(), simulate(PLAN, tmp_path), tmp_path / "node-0.csv"
         run = fed.submit(PLAN).result(trackers=[recorder])
-        assert isinstance(run, hs.Run) and run.raise_if_failed().plan.digest == PLAN.digest
+        assert isinstance(run, hs.Run) and run.raise_if_failed().plan.digest == simulated.plan.digest
         np.testing.assert_allclose(run.model()["weight"], simulated.model()["weight"], atol=1e-6)
         np.testing.assert_allclose(run.curve("train_loss"), simulated.curve("train_loss"), atol=1e-5)
         assert run.predict(table) == simulated.predict(table) and run.results["server"] is run.params
@@ -56,7 +56,7 @@ def test_training_gives_the_run_of_a_simulation(tmp_path: Path) -> None:
         with pytest.raises(RunError, match="stays on its machine"):
             run.states  # noqa: B018
         reopened = fed.job(run.id[:6]).result()
-        assert reopened.metrics == run.metrics and reopened.plan == PLAN
+        assert reopened.metrics == run.metrics and reopened.plan == PLAN.for_parties(2)
 
         expected = simulate(PLAN, tmp_path, inputs={"model": tmp_path / "kept" / "model.safetensors"})
         for start in (run, simulated):

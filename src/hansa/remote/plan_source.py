@@ -30,6 +30,7 @@ from hansa.errors import ConfigError, MissingExtra, PlanError
 from hansa.plan import Plan
 from hansa.plan.checkpoints import add_implied, check_checkpoints
 from hansa.plan.deadlines import find_deadline
+from hansa.plan.defaults.table import PARTS
 from hansa.plan.fleet_services import WRITE_EXPORT
 from hansa.plan.plan import pin_checkpoints
 from hansa.plan.resolved import NON_DEFAULT
@@ -182,12 +183,18 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
         ConfigError: the plan is invalid.
     """
     own_learner = None
+    keeps_default_aggregation = False
     if isinstance(given, Plan):
         table = _to_tables(given)
         folder = (given.data and given.data.folder) or Path()
         apply_overrides(table, overrides, folder)
-        if _is_exported(given) and table["learner"] == _to_tables(given)["learner"]:
+
+        own_table = _to_tables(given)
+        if _is_exported(given) and table["learner"] == own_table["learner"]:
             own_learner = given.learner
+        has_own_parts = all(table.get(part) == own_table.get(part) for part in PARTS)
+        keeps_default_aggregation = bool(given.has_default_aggregation) and has_own_parts
+
         text = plans.to_toml(table)
         label = "the plan"
         name = ""
@@ -233,7 +240,7 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
     text = plans.to_toml(table)
 
     # The text spells out a default aggregation as if it were stated, but the roster may still call for another one.
-    if isinstance(given, Plan) and plan is not None and given.has_default_aggregation and not overrides:
+    if plan is not None and keeps_default_aggregation:
         plan = replace(plan, has_default_aggregation=True)
 
     # The text holds only the digest of a ``Plan``'s code bundle.
