@@ -110,7 +110,9 @@ def test_queries_and_training_share_the_plans_cohort(tmp_path):
     assert str(run.states["server"].answers["ages"]) == str(asked_alone)
     assert "dosed" in str(asked_alone)
 
-    trained_alone = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), Softmax(), **study, features=["dose", "city"]))
+    # FedAvg would agree on scales, unlike a driver.
+    unscaled = {"features": ["dose", "city"], "preparation": {"standardize": "none"}}
+    trained_alone = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), Softmax(), **study, **unscaled))
     np.testing.assert_allclose(run.params.flat, trained_alone.params.flat, atol=1e-6)
 
 

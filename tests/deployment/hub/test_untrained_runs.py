@@ -87,6 +87,7 @@ def test_only_skipped_training_fails(report, fails):
 def test_run_on_nodes_fails_and_no_model_is_fetched(server, tmp_path):
     settings = 'cohort = 3\nquorum = 1.0\ndeadline = 0.000001\nmissed_quorum = "skip"'
     plan = PLAN.format(name="fedavg").replace("cohort = 4", settings) + MEAN
+    plan += '[preparation]\nstandardize = "none"\nmissing = "error"\n'  # a run cannot skip the agreement on scales
 
     async def scenario():
         async with federation(tmp_path) as fed:
