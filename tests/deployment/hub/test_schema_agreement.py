@@ -79,7 +79,8 @@ def test_the_test_set_follows_the_schema(tmp_path: Path) -> None:
 
     async def scenario() -> dict[str, float]:
         async with start_sites(tmp_path, bind_sites(tmp_path), test_set=test_set) as fed:
-            run = await complete(fed, await fed.submit(SHORT))
+            # A split by the rows' keys would not hold out an exact number of them.
+            run = await complete(fed, await fed.submit(SHORT + '[preparation]\nsplit_key = "none"\n'))
             await fetch_run(fed, run, tmp_path / "fetched")
             metrics = await get_last_metrics(fed, run)
 
