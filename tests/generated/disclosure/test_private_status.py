@@ -21,25 +21,29 @@ from tests.deployment.federation import ANYTHING, DATA, drive, federation
 pytestmark = pytest.mark.slow
 
 FEDAVG = 'protocol = { name = "fedavg", rounds = 1, cohort = 1 }\n'
-BUDGET = 'privacy = { unit = "example", epsilon = 1.0, delta = 1e-6 }\n'
+BUDGET = 'privacy = { unit = "example", epsilon = 1.0, delta = 1e-6, setup_share = 0.0 }\n'
+"""A private setup would send a noisy survey, which differs between any two runs."""
 LINEAR = FEDAVG + BUDGET + 'learner = { name = "linear", batch_size = 64 }\n'
 SOFTMAX = LINEAR.replace("linear", "softmax")
 CITIES = 'codebook.city.categories = ["ghent", "oslo"]\n'
-RANGES = "codebook.age.range = [0, 120]\ncodebook.bmi.range = [10, 60]\n"
+AGE = "codebook.age.range = [0, 120]\n"
+RANGES = AGE + "codebook.bmi.range = [10, 60]\n"
+SEEN = "codebook.seen.range = [18000, 19000]\n"
+OTHER_RANGES = "codebook.hiv.range = [0, 1]\ncodebook.grade.range = [0, 2]\n" + SEEN
 NUMBERS = 'features = ["age", "bmi"]\n'
 TREES = 'learner = { name = "boosted_trees", max_depth = 1 }\nprotocol = { name = "boosting", rounds = 1%s }\n'
 QUERY = 'protocol = { name = "analysis", record_level_dp = { epsilon = 1.0 }, query = { %s } }\n'
 COMPLETING = {
-    "real target": LINEAR + CITIES + 'target = "bmi"\nfeatures = ["age", "seen", "city"]\n',
-    "integer target": LINEAR + NUMBERS + 'target = "grade"\n',
-    "derived target": LINEAR + 'variables.y = "bmi * hiv"\ntarget = "y"\nfeatures = ["age"]\n',
-    "either task": LINEAR.replace('"linear"', '"mlp", loss = "auto"') + 'target = "bmi"\nfeatures = ["age"]\n',
+    "real target": LINEAR + CITIES + AGE + SEEN + 'target = "bmi"\nfeatures = ["age", "seen", "city"]\n',
+    "integer target": LINEAR.replace('"linear"', '"linear", loss = "mse"') + NUMBERS + RANGES + 'target = "grade"\n',
+    "derived target": LINEAR + AGE + 'variables.y = "bmi * hiv"\ntarget = "y"\nfeatures = ["age"]\n',
+    "either task": LINEAR.replace('"linear"', '"mlp", loss = "auto"') + AGE + 'target = "bmi"\nfeatures = ["age"]\n',
     "plain mean": 'aggregation = [{ name = "mean" }]\n' + SOFTMAX + NUMBERS + RANGES,
-    "bound classes": SOFTMAX + CITIES,
-    "condition": SOFTMAX + 'variables.y = "bmi > 25"\ntarget = "y"\nfeatures = ["age"]\n',
+    "bound classes": SOFTMAX + CITIES + RANGES + OTHER_RANGES,
+    "condition": SOFTMAX + AGE + 'variables.y = "bmi > 25"\ntarget = "y"\nfeatures = ["age"]\n',
     "complete rows": SOFTMAX + NUMBERS + 'preparation.missing = "drop"\n',
-    "group split": SOFTMAX + NUMBERS + 'preparation.split_by = "group:grade"\n',
-    "column split": SOFTMAX + NUMBERS + 'preparation.split_by = "column:grade"\n',
+    "group split": SOFTMAX + NUMBERS + RANGES + 'preparation.split_by = "group:grade"\n',
+    "column split": SOFTMAX + NUMBERS + RANGES + 'preparation.split_by = "column:grade"\n',
     "random trees": TREES % "" + BUDGET + NUMBERS + RANGES,
     "histogram trees": TREES % ", record_level_dp = { epsilon = 1.0 }, ranges = [[0, 120]]" + NUMBERS,
     "statistics": QUERY % 'name = "statistics", columns = ["bmi"], low = [10], high = [60]',
@@ -47,9 +51,10 @@ COMPLETING = {
 }
 FAILING = {
     "undeclared categories": SOFTMAX,
-    "undeclared classes": SOFTMAX + NUMBERS + 'target = "grade"\n',
-    "undeclared names": LINEAR + NUMBERS + 'target = "city"\n',
-    "weights": SOFTMAX + NUMBERS + 'preparation.weight = "grade"\n',
+    "undeclared classes": SOFTMAX + NUMBERS + RANGES + 'target = "grade"\n',
+    "integers without a task": LINEAR + NUMBERS + RANGES + 'target = "grade"\n',
+    "undeclared names": LINEAR + NUMBERS + RANGES + 'target = "city"\n',
+    "weights": SOFTMAX + NUMBERS + RANGES + 'preparation.weight = "grade"\n',
 }
 COHORTS = ["age >= 90 AND hiv = 1", "(age >= 90 AND hiv = 1) OR age = 30", "hiv = 1"]
 TIDY = {"bmi": "23,25", "seen": "03/04/2020", "city": "oslo", "grade": "0", "outcome": "ill"}
