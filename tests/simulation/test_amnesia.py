@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
@@ -32,9 +32,11 @@ from tests.simulation.minimal_protocols import LEARNERS, build_minimal_protocol
     ),
 )
 def test_restart_at_every_save_sends_same_messages(name: str) -> None:
-    plan = hs.Plan(
-        build_minimal_protocol(name), LEARNERS.get(name, hs.learners.Softmax(optimizer=hs.SGD(0.3), batch_size=5))
-    )
+    # Some messages are lost, so no round may need every party.
+    protocol = build_minimal_protocol(name)
+    protocol = replace(protocol, **{key: 0.5 for key in ("quorum", "edge_quorum") if hasattr(protocol, key)})
+
+    plan = hs.Plan(protocol, LEARNERS.get(name, hs.learners.Softmax(optimizer=hs.SGD(0.3), batch_size=5)))
     run = laws.survives_state_loss(plan, federation(), devices=FLEET, faults=FaultPlan(drop=0.05, delay=(0.0, 9.0)))
     assert len(run.history) >= min(3, plan.protocol.terms().rounds or 3)
 

@@ -79,7 +79,15 @@ def read_side_values(update: Update, scalars: Sequence[str], layout: Layout | No
     if is_loss_absent:
         values = {**values, "loss": 0.0}
 
-    side = [float(values.get(name, 0.0) if name in FROZEN_SCALARS else values[name]) for name in scalars] + statistics
+    try:
+        side = [float(values.get(name, 0.0) if name in FROZEN_SCALARS else values[name]) for name in scalars]
+    except KeyError as missing:
+        raise ConfigError(
+            f"the algorithm needs the client scalar {missing}; have the learner or the hook report put it into"
+            " Update.scalars"
+        ) from None
+
+    side += statistics
     for index, value in enumerate(side):
         if not abs(value) < MAX_MAGNITUDE:
             what = f"the scalar {scalars[index]!r}" if index < len(scalars) else "a running statistic"
