@@ -36,7 +36,8 @@ def test_restart_at_every_save_sends_same_messages(name: str) -> None:
     protocol = build_minimal_protocol(name)
     protocol = replace(protocol, **{key: 0.5 for key in ("quorum", "edge_quorum") if hasattr(protocol, key)})
 
-    plan = hs.Plan(protocol, LEARNERS.get(name, hs.learners.Softmax(optimizer=hs.SGD(0.3), batch_size=5)))
+    learner = LEARNERS.get(name, hs.learners.Softmax(optimizer=hs.SGD(0.3), batch_size=5))
+    plan = hs.Plan(protocol, learner, hs.mean())
     run = laws.survives_state_loss(plan, federation(), devices=FLEET, faults=FaultPlan(drop=0.05, delay=(0.0, 9.0)))
     assert len(run.history) >= min(3, plan.protocol.terms().rounds or 3)
 
