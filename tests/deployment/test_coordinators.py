@@ -109,7 +109,7 @@ def test_only_a_standing_coordinator_gets_and_approves_a_bundle_with_just_the_dr
             view = await fed.end(run)
             assert view.status == "completed", view.cause
             np.testing.assert_allclose(fed.model(run).flat, simulated.params.flat, atol=1e-6)
-            assert not hasattr(fed.nodes["node-0"].runs.offer(run), "bundle")
+            assert not fed.nodes["node-0"].runs.offer(run).bundle
 
             home = fed.folder / "institute"
             await fed.until(lambda: not (home / "state" / run).exists(), "the recorded replies are deleted")

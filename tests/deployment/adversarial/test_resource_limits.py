@@ -19,7 +19,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import PROTOCOL, Hello, Sending
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import LinkError
-from tests.deployment.federation import PLAN, TWO, drive, federation, refusal
+from tests.deployment.federation import MEAN, PLAN, TWO, drive, federation, refusal
 
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
 BUSY_LOOP_SCRIPT = """
@@ -40,7 +40,7 @@ def test_oversized_model_fails_run_with_reason(tmp_path: Path) -> None:
             view = await fed.end(await fed.submit(large))
             assert (view.status, view.party) == ("failed", "server")
             assert "[limits] max_message_size of 'server' is 5,000" in view.cause
-            assert (await fed.end(await fed.submit(FEDAVG))).status == "completed"
+            assert (await fed.end(await fed.submit(FEDAVG + MEAN))).status == "completed"
 
     drive(scenario())
 

@@ -11,7 +11,7 @@ from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.process.address import Address
 from hansa.deployment.wire import api
 from tests.deployment.adversarial.helpers import capture_logs
-from tests.deployment.federation import PLAN, Federation, drive, federation, iris
+from tests.deployment.federation import MEAN, PLAN, Federation, drive, federation, iris
 
 REVOKED = "node-2"
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 3")
@@ -62,7 +62,7 @@ def test_rounds_do_not_wait_for_revoked_party(tmp_path: Path, server: str) -> No
 
     async def scenario() -> None:
         async with federation(tmp_path, iris(3)) as fed:
-            run = await fed.submit(LONG, server=server)
+            run = await fed.submit(LONG + MEAN, server=server)
             await wait_until_started(fed, run)
             await fed.caller.ask(api.Revoke(REVOKED), api.Done)
             texts = [event.text for event in await fed.events(run, "trouble")]

@@ -33,7 +33,10 @@ def list_sent_tags(reports):
 )
 def test_crash_or_restore_after_every_report(party, inline, tmp_path):
     baseline = deploy(PLAN, tmp_path / "baseline", inline=inline)
-    assert list_sent_tags(baseline.parties["client-1"].reports) == [SessionKey.tag, *[Masked.tag] * 3]
+    assert list_sent_tags(baseline.parties["client-1"].reports) == [
+        SessionKey.tag,
+        *[Masked.tag] * 4,
+    ]  # the moments, and 3 rounds
 
     for n_reports in range(1, len(baseline.parties[party].reports)):
         after = deploy(PLAN, tmp_path / str(n_reports), inline=inline, kill=(party, n_reports))
@@ -56,7 +59,7 @@ def test_crash_or_restore_after_every_report(party, inline, tmp_path):
     ],
 )
 def test_crash_after_every_report_of_sums_without_renewal(party, inline, tmp_path):
-    protocol = hs.FederatedGBDT(rounds=1, evaluation=hs.Evaluation(every=0, parties=0))
+    protocol = hs.FederatedGBDT(rounds=1, propose_trees=False, evaluation=hs.Evaluation(every=0, parties=0))
     trees = hs.Plan(protocol, hs.learners.BoostedTrees(max_depth=2, min_samples_leaf=2), hs.secure_sum())
     baseline = deploy(trees, tmp_path / "baseline", inline=inline)
     assert list_sent_tags(baseline.parties["server"].reports)[-7:-1] == [LeafTask.tag] * 6
