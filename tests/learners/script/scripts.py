@@ -57,9 +57,12 @@ def zeros():
 
 def simulate(folder, body="", *, source="", parties=PARTIES, learner=None, protocol=None, inputs=None, **program):
     (folder / "train.py").write_text(textwrap.dedent(source) or TEMPLATE.format(body=body))
-    plan = hs.Plan(
-        protocol or hs.FedAvg(rounds=2, cohort=len(parties), quorum=0.5),
-        learner or Script(program="p", initial=zeros),
-    )
+    learner = learner or Script(program="p", initial=zeros)
+    protocol = protocol or hs.FedAvg(rounds=2, cohort=len(parties), quorum=0.5)
+
+    # A secure sum cannot go on with one of two parties, as the tests of faulty scripts must.
+    tolerates_dropouts = getattr(protocol, "quorum", 1.0) <= 0.5
+    plan = hs.Plan(protocol, learner, hs.mean()) if tolerates_dropouts else hs.Plan(protocol, learner)
+
     programs = {"p": {"command": ["python", "train.py", "{target}"], "folder": folder, **program}}
     return try_simulate(plan, hs.data.local(parties), programs=programs, folder=folder / "run", inputs=inputs)
