@@ -30,7 +30,7 @@ def forking_by_default() -> Iterator[None]:
 
     import multiprocessing
 
-    # The first lock or queue of any library, such as tqdm's, makes Python's default the chosen method.
+    # Any library's first lock or queue, such as tqdm's, fixes the method as forkserver, so that value counts as unset.
     chosen = multiprocessing.get_start_method(allow_none=True)
     if chosen not in (None, "forkserver"):
         yield

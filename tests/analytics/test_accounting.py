@@ -213,7 +213,9 @@ def test_many_rows_of_one_person_are_a_small_cohort():
 
 
 def test_noisy_answer_has_a_remark_in_place_of_counts():
-    plan = hs.Plan(Analysis(query=Histogram("x", (0.0,)), record_level_dp=RecordLevelDP(epsilon=1.0)), aggregation=hs.mean())
+    plan = hs.Plan(
+        Analysis(query=Histogram("x", (0.0,)), record_level_dp=RecordLevelDP(epsilon=1.0)), aggregation=hs.mean()
+    )
     run = hs.simulate(plan, hs.data.load(draw_sites()), record=("server",))
     assert run.results["server"].accounting is UNSET
     assert "not counted" in run.results["server"].sentences[-1]

@@ -261,7 +261,7 @@ class Plan(RecordsSettings):
         if self.has_default_aggregation is None:
             is_default = "aggregation" not in (get_stated_names(self) or ())
         else:
-            # `dataclasses.replace` passes on one of the former plan's own aggregations, unless its caller has named another.
+            # `dataclasses.replace` copies the former aggregation, which remains a default unless its caller has passed another.
             former, _adapted = self.adapted_parts.get("aggregation", (None, None))
             is_former = given is former or given is self.written_parts.get("aggregation")
             is_default = self.has_default_aggregation and is_former
@@ -612,7 +612,7 @@ class Plan(RecordsSettings):
         terms = self.protocol.terms()
         contributors = parties - (terms.held_out or 0)
 
-        # A plan that was read from a resolved text has no written parts, and keeps its quorum.
+        # A plan that was read from a resolved text does not record which settings were defaults, and keeps its quorum.
         plan = self
         protocol: Any = self.get_original("protocol")
         if self.written_parts and needs_full_quorum(protocol, parties):

@@ -1,7 +1,7 @@
 """The secret from which a private simulation derives its noise, unless the user has stated a seed.
 
-Whoever knows the seed of the noise can subtract it, so the model would not be private. The parties' programs derive the same
-secrets again when a run resumes. The run's folder therefore holds the key until the run has completed.
+Whoever knows the seed of the noise can subtract it, so the model would not be private. A resumed run must reproduce its
+earlier secrets. The run's folder therefore holds the key until the run has completed.
 """
 
 from __future__ import annotations

@@ -109,7 +109,7 @@ def _list_arguments(nodes: Sequence[ast.AST]) -> Iterator[tuple[str, ast.expr]]:
 
 
 def _are_local(variable: str, nodes: Sequence[ast.AST]) -> bool:
-    """Return whether a variable still sets the length of a training, under its own name or one that it is passed on to."""
+    """Return whether a variable bounds a training loop within a round, under its own name or one that it is passed on to."""
     bindings = [*_list_assignments(nodes), *_list_arguments(nodes)]
     names = {variable}
     while added := {name for name, value in bindings if name and _derives_from(value, names)} - names:

@@ -17,8 +17,8 @@ from tests.generated.protocols.cluster import until
 from tests.generated.stable import stable_protocol
 from tests.generated.usefulness import tasks
 from tests.generated.usefulness.plans import NAMES, get_choices, get_protocol_family, list_sites, write_plan
+from tests.generated.usefulness.results import TABLES, NodeRun, check_usefulness, fetch, run_on_nodes
 from tests.generated.usefulness.tasks import GUEST
-from tests.generated.usefulness.test_protocols import TABLES, NodeRun, check_usefulness, fetch, run_on_nodes
 
 pytestmark = pytest.mark.slow
 

@@ -25,7 +25,7 @@ _REMARK: Final = f"The numbers of rows are approximate, because {_REASON}."
 
 
 def round_count(count: float, min_rows: int) -> int:
-    """Round a count to tens, or to the next multiple of ten that reaches ``min_rows``.
+    """Round a count to the nearest multiple of a unit, which is ``min_rows`` rounded up to tens.
 
     >>> round_count(146, 5), round_count(146, 11)
     (150, 140)
@@ -36,7 +36,7 @@ def round_count(count: float, min_rows: int) -> int:
 
 def count_size_cells(answer: Answer) -> int:
     """Return the number of cells in an analysis and its further tables that add up to its rows."""
-    # The counts of a forest plot only illustrate a model, so nothing else gives way to them.
+    # The counts of a forest plot only illustrate a model, so they do not affect which total stays exact.
     further_tables = [table for table in answer.tables.values() if table.kind != LEVEL_COUNTS]
     return len(_list_size_cells(answer)) + sum(map(count_size_cells, further_tables))
 

@@ -6,7 +6,7 @@ none if she died. So a step of a few people is merged with a neighbour, and so i
 The analyses of a study share the plan's criteria, and differ in their own steps, such as a ``where`` or missing values. If
 they merged the criteria differently, their diagrams could be subtracted. The criteria are therefore merged among
 themselves first. Steps that have no neighbour to merge with are taken off the rows read, which are then approximate.
-Rounding would not do, because the answer holds the rows used, and a total at the edge of its range would give the rest.
+Rounding would not do, because the exact rows used and the rounding interval together could reveal the number excluded.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ is still the one patient without a BMI. So the totals of all analyses are compar
 values. Where two differ by fewer than ``min_rows`` rows, one is replaced by the other and marked as approximate, which says
 nothing more about the difference. The counts that add up to a replaced total are rounded to tens.
 
-The total with more such counts stays exact, so that a model usually gives way to a table. No estimate changes here.
+The total with more such counts stays exact, so a model's total is usually replaced by a table's. No estimate changes here.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def _list_stages(answer: Answer, groups: frozenset[str]) -> list[_Total]:
     if not accounting or accounting.rows_read is None:
         return []
 
-    # A site's own analysis has read only that site's rows, so no criterion stands for that group.
+    # A site's own analysis has read only that site's rows, so its group's label already applies to the rows read.
     named = {name for step in accounting.excluded for name in step.list_criteria()}
     stages = [_Total(accounting.rows_read, groups - named)]
     for index, step in enumerate((*accounting.excluded, *accounting.left_out)):

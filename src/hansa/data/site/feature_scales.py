@@ -49,7 +49,8 @@ def require_scaled_features(plan: Plan, data: FederatedData) -> None:
 
 def _misses_agreed_scales(plan: Plan) -> bool:
     """Return whether a plan's model would be standardized by default, if only its sites could agree on scales."""
-    # Under DP no row may decide an error, and a fleet's devices read no table. An earlier model may bring its own scales.
+    # Under DP, an error that depends on the rows would leak them. A fleet's devices read no table, and an earlier model may
+    # bring its own scales.
     if "learner" not in plan.protocol.uses or plan.dp_unit or plan.protocol.terms().has_devices or plan.inputs:
         return False
 

@@ -1,4 +1,4 @@
-"""Checks that each column which a plan drops, encodes or keys its split by exists at some site.
+"""Checks that each column which a plan names in ``drop``, ``encode``, ``dates`` or ``split_key`` exists at some site.
 
 One site may lack such a column, so no site can judge the plan alone. But a name that no site has is a mistake, and a model
 would train on the very column that its author meant to drop. Each site therefore reports which of the names it has, and

@@ -24,7 +24,7 @@ class OtherSites(msgspec.Struct, frozen=True):
     """The nodes of a run, other than this one and the submitter's own coordinator.
 
     Args:
-        names: the first of those that the offer names. The new ones come first.
+        names: up to 200 of their names, as far as the offer has them. The new ones come first.
         n_named: the number of all that it names.
         n_new: how many of those have a key that this node has not met.
         n_unnamed: the number of further sites, which exchange no message with this node.
@@ -92,8 +92,7 @@ class SiteHistory:
         if pem not in self._fingerprints:
             try:
                 self._fingerprints[pem] = self._read_fingerprints({name: pem})[name]
-            except (
-                IdentityError
-            ):  # the certificate of a revoked machine was never verified, and must not block a review
-                self._fingerprints[pem] = ""
+            except IdentityError:
+                # The certificate of a revoked machine was never verified, and must not block a review. It matches only itself.
+                self._fingerprints[pem] = pem
         return self._fingerprints[pem]

@@ -3,7 +3,7 @@
 Each data review draws new noise, and a hub can have a run reviewed and its survey requested any number of times. One charge
 pays for one survey, so the node keeps the one that it has charged, and answers every later request with it.
 
-That survey is written to a file before the charge is entered, and leaves only after both. It is not kept in the database,
+That survey is written to a file before the charge is entered, and is sent only once it is stored and charged. It is not kept in the database,
 because the audit log can hold a charge that the database has lost in a crash or a rollback.
 """
 

@@ -619,7 +619,9 @@ class FederatedGBDT(ValuesClients):
 
     def _sends_exact_histograms(self, learner: Learner) -> bool:
         """Return whether the server gets those of the trees' nodes, or beside proposed trees those of the test scores."""
-        if self.record_level_dp is not None or self.apart:
+        if self.record_level_dp is not None:
+            return not self.record_level_dp.suffices  # weak noise leaves them nearly exact
+        if self.apart:
             return False
         return not (isinstance(learner, GrowsTrees) and _evaluates_in_bands(self, learner.form))
 

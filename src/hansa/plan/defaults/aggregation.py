@@ -19,7 +19,7 @@ def choose_default_aggregation(plan: PlanDraft) -> Aggregation[Any, Any]:
     if "aggregation" not in protocol.uses or not protocol.can_sum_securely(plan.learner):
         return make_plain_mean()
 
-    # A budget for whole clients replaces the plain mean itself, by a secure sum with distributed noise.
+    # A client-level budget later replaces the plain mean by a secure sum with distributed noise.
     budget = fill_parts(plan, ["privacy"]).privacy
     has_client_budget = getattr(budget, "unit", "") == "client"
     if has_client_budget or _has_one_contributor(protocol):

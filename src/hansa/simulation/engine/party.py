@@ -470,10 +470,10 @@ class SimulatedParty(Party):
         return self.runtime.derive_secret(self.name, self.number, label, indices)
 
     def sign(self, label: str, data: bytes) -> Awaitable[bytes]:
-        return _done(signing.sign(self.runtime.key, self.name, label, data))
+        return _done(signing.sign(self.runtime.signing_key, self.name, label, data))
 
     def verify(self, party: str, label: str, data: bytes, signature: bytes) -> None:
-        signing.verify(self.runtime.key, party, label, data, signature)
+        signing.verify(self.runtime.signing_key, party, label, data, signature)
 
     def put(self, incoming: Incoming) -> None:
         """Buffer a message that the program is not waiting for."""

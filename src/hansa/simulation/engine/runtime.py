@@ -116,6 +116,7 @@ class Runtime:
         "seats",
         "secure_sum_emulation",
         "sequence",
+        "signing_key",
         "stale_timers",
         "states",
     )
@@ -161,6 +162,9 @@ class Runtime:
 
         # How the run emulates secure sums, if it does. The scheduler sets it.
         self.secure_sum_emulation: SecureSumEmulation | None = None
+
+        # Vertical protocols derive their noise from signatures, so these must be as secret as the parties' other secrets.
+        self.signing_key = Key.of_secret(noise_key) if noise_key else key
 
         # Copying a keyed hash is cheaper than keying a new one.
         self._secret_hasher = blake2b(digest_size=32, key=noise_key or key.digest, person=b"hansa.secret")

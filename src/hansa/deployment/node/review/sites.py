@@ -22,7 +22,7 @@ def summarize_sites(sites: OtherSites) -> Iterator[Item]:
 
 
 def describe_sites(sites: OtherSites) -> Iterator[Item]:
-    """Yield the other sites in full, if there are any, and say on whose word they exist."""
+    """Yield the other sites in full, if there are any, and warn if only the hub vouches for them."""
     if sites.n_named or sites.n_unnamed:
         text = _name_sites(sites, len(sites.names))
         yield Item(_LABEL, text if sites.are_peers else f"{text} {_WITHOUT_PEERS}")
