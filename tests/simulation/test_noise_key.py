@@ -2,6 +2,7 @@
 
 import secrets
 import stat
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -9,6 +10,7 @@ import pytest
 import hansa as hs
 from hansa.core.privacy.claim import PUBLIC_NOISE
 from hansa.simulation import noise_key
+from hansa.testing import Intercepted
 
 X = np.random.default_rng(0).normal(size=(300, 3)).astype(np.float32)
 DATA = hs.data.arrays(X, (X[:, 0] > 0).astype(int)).partition(hs.data.IID(), parties=3)
@@ -62,3 +64,18 @@ def test_interrupted_run_resumes_with_its_own_key(tmp_path, monkeypatch):
 
     monkeypatch.setattr(noise_key, "draw_key", lambda: key)
     assert resumed.params.equals(hs.simulate(PRIVATE, DATA).params)
+
+
+def test_signatures_from_which_vertical_noise_follows_are_secret_too():
+    signatures = []
+
+    async def sign_first(me, original):
+        if me.name == "server":
+            signatures.append(await me.sign("noise", b""))
+        return await original(me)
+
+    plan = replace(PRIVATE, protocol=Intercepted(hs.FedAvg(rounds=1, cohort=3), sign_first))
+    for seed in (None, None, 0, 0):
+        hs.simulate(plan, DATA, seed=seed)
+
+    assert len(set(signatures)) == 3 and signatures[2] == signatures[3]

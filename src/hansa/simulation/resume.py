@@ -319,6 +319,11 @@ def require_resumable(folder: Path, plan: Plan, command: Sequence[str] = ("hansa
         raise interrupted_runs.refuse(folder, plan, command)
 
 
+def keep_stored_defaults(plan: Plan, stored_text: str) -> Plan:
+    """Return the plan of a run that is to resume, with the defaults that the run began with."""
+    return interrupted_runs.restore_defaults(plan, stored_text)
+
+
 def read_stored_plan(path: Path) -> str:
     """Return the plan of a run that is to resume, as TOML; empty if the folder holds no run, which is reported later."""
     try:

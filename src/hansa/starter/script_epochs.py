@@ -25,11 +25,11 @@ class Epochs(NamedTuple):
 
     Args:
         name: the command-line option that sets it, such as ``--epochs``, or else the variable that holds it.
-        count: its value; None if the source does not show it.
+        number: its value; None if the source does not show it.
     """
 
     name: str
-    count: int | None
+    number: int | None
 
     @property
     def is_option(self) -> bool:
@@ -41,7 +41,7 @@ def find_epochs(modules: Sequence[ast.Module]) -> Epochs | None:
     """Return the epochs that the rounds replace, given a script's modules; None if it has none, or only local ones.
 
     >>> find_epochs([ast.parse("parser.add_argument('-e', '--num-epochs', default=90)")])
-    Epochs(name='--num-epochs', count=90)
+    Epochs(name='--num-epochs', number=90)
     >>> find_epochs([ast.parse("EPOCHS = 3\\nfor task in rounds(model):\\n  for epoch in range(EPOCHS): train()")])
     """
     nodes = [node for module in modules for node in ast.walk(module)]

@@ -135,7 +135,7 @@ def draft_for_files(
     # evaluation anyway, after the last round.
     evaluates = _can_evaluate(outline)
     code_folder = Path(os.path.relpath(script.parent.resolve(), plan.parent.resolve())).as_posix()
-    epoch_count = None if outline.epochs is None else outline.epochs.count
+    epoch_count = None if outline.epochs is None else outline.epochs.number
     text = _PLAN.format(
         plan_name=plan.name,
         name=name,
@@ -167,7 +167,7 @@ def _list_remarks(script: Path, outline: ScriptOutline, site_paths: Sequence[Pat
         remarks.append(f"The script gets the number of rounds as its argument {epochs.name}; see args in the plan.")
     elif epochs is not None:
         remarks.append(
-            f"The plan has {epochs.count} rounds, as {epochs.name} in {script}. To set both in one place, give the script"
+            f"The plan has {epochs.number} rounds, as {epochs.name} in {script}. To set both in one place, give the script"
             " the option --epochs, and write the plan again."
         )
 

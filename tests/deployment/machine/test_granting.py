@@ -10,6 +10,7 @@ from hansa.core.study import Study
 from hansa.data.readers.derived.party_options import merge_party_options
 from hansa.deployment.machine.granting import draft_node_file, find_person_columns
 from hansa.deployment.machine.settings import load_new_node_policy, load_node
+from hansa.deployment.operations.load_checks import find_person_column
 from hansa.errors import ConfigError
 
 
@@ -105,7 +106,7 @@ def test_new_binding_names_a_repeating_key_as_its_person(file, columns, person):
     pd.DataFrame({**columns, "dose": np.sin(ROW)}).to_csv("north.csv", index=False)
     data = ["rows=north.csv"]
 
-    file.write_text(draft_node_file(file, data, [], find_person_columns(file, data)))
+    file.write_text(draft_node_file(file, data, [], find_person_columns(file, data, find_person_column)))
     assert load_node(file).data["rows"].person == person
 
     if person:  # a vertical plan can still match on the column
@@ -115,4 +116,4 @@ def test_new_binding_names_a_repeating_key_as_its_person(file, columns, person):
 
     # An owner who has removed the line keeps that choice.
     file.write_text(file.read_text().replace(f'person = "{person}"', ""))
-    assert find_person_columns(file, data) == {}
+    assert find_person_columns(file, data, find_person_column) == {}

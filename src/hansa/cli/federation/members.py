@@ -107,6 +107,7 @@ def node(
     from hansa.deployment.identity.credentials import has_identity
     from hansa.deployment.identity.files import write_private
     from hansa.deployment.machine.granting import draft_node_file, find_person_columns
+    from hansa.deployment.operations.load_checks import find_person_column
 
     # The options are checked first, so that a mistake in them does not use up the invitation.
     file = home_dir / daemon.NODE_FILE
@@ -117,7 +118,7 @@ def node(
         if is_new:
             _offer_gpus(file, json)
 
-    persons = find_person_columns(file, data) if data else {}
+    persons = find_person_columns(file, data, find_person_column) if data else {}
     if data or allow:  # joining may have added a policy and GPUs to the file
         edited = draft_node_file(file, data or [], allow or [], persons)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -71,13 +71,14 @@ def draft_node_file(file: Path, data: Sequence[str], allow: Sequence[str], perso
     return "" if parse(NodeSettings, edited, file) == settings else edited
 
 
-def find_person_columns(file: Path, data: Sequence[str]) -> dict[str, str]:
+def find_person_columns(
+    file: Path, data: Sequence[str], find_person_column: Callable[[Mapping[str, Any]], str]
+) -> dict[str, str]:
     """Return the column that identifies people, for each table in ``data`` that is new to the file and has one.
 
     Without it, five visits of one patient would pass ``min_rows = 5``, and epsilon would protect a single visit.
+    ``find_person_column`` reads the table of one binding.
     """
-    from hansa.deployment.operations.load_checks import find_person_column
-
     bound = parse(NodeSettings, read_toml_text(file), file).data if file.exists() else {}
     persons = {}
     for name, binding in map(_parse_binding, data):
