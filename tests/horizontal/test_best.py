@@ -94,7 +94,7 @@ def test_untriggerable_stop_rule_is_rejected_up_front(stop: hs.EarlyStopping, mo
 def test_early_stop_on_training_loss_and_error_on_misspelled_metric() -> None:
     def run(metric: str) -> hs.Run:
         stop = hs.EarlyStopping(metric, target=0.65)
-        return try_simulate(hs.Plan(PROTOCOLS["fedavg"](stop=stop), STABLE), DATA)
+        return try_simulate(hs.Plan(PROTOCOLS["fedavg"](stop=stop), STABLE, hs.mean()), DATA)
 
     losses = run("train_loss").raise_if_failed().curve("train_loss")
     assert losses[0][1] > 0.65 >= losses[-1][1], "a smaller loss is better"

@@ -1,5 +1,10 @@
 """Finds the keys that a protocol reuses across parties, rounds, steps or runs."""
 
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from hansa.aggregation.secure.secure_sum_base import SecureSumBase
+from hansa.core.update import Bounded
 from tests.generated.protocols.key_recorder import record_keys
 
 PAIRWISE = {
@@ -18,10 +23,28 @@ REUSABLE = {
 }
 
 
+@contextmanager
+def record_public_seeds():
+    """Yield the seeds with which the default secure sum rounds. They hide nothing, and repeat by design."""
+    seeds = set()
+
+    fit_range = SecureSumBase._fit_range
+
+    def fit_and_record(stage, value, context):
+        fitted = fit_range(stage, value, context)
+        if isinstance(fitted, Bounded) and fitted.rounding_seed:
+            seeds.add(fitted.rounding_seed)
+        return fitted
+
+    with patch.object(SecureSumBase, "_fit_range", fit_and_record):
+        yield seeds
+
+
 def find_stale_keys(run, *, has_secrets=True):
-    """Call a function twice, and return the purposes of the keys that are not fresh."""
-    with record_keys(b"first") as first:
+    """Call a function twice, and return the purposes of the secret keys that are not fresh."""
+    with record_keys(b"first") as uses, record_public_seeds() as public_seeds:
         run()
+    first = {use: count for use, count in uses.items() if use.key not in public_seeds}
     if not first:
         assert not has_secrets, "no key was recorded"
         return set()

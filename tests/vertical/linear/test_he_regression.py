@@ -150,7 +150,7 @@ def test_host_views_depend_only_on_randomized_labels(kind: Any) -> None:
 
     def trained(labels: Array, **settings: Any) -> tuple[RegressionPart, RegressionPart]:
         bank, shop = hs.data.arrays(X[:, :1], labels, ids=ids), hs.data.arrays(X[:, 1:], None, ids=ids)
-        run = hs.simulate(hs.Plan(kind(**config, **settings)), {"guest": bank, "host": shop})
+        run = hs.simulate(hs.Plan(kind(**config, **settings), seed=0), {"guest": bank, "host": shop})
         return part_of(run, "guest"), part_of(run, "host")
 
     guest, host = trained(y, label_epsilon=0.5)

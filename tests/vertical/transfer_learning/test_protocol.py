@@ -209,7 +209,7 @@ def test_randomized_labels_are_stable_across_attempts(protocol, monkeypatch):
         monkeypatch.setattr(
             SimulatedParty, "secret", lambda me, label, *of, attempt=attempt: secret(me, attempt + label, *of)
         )
-        run = hs.simulate(hs.Plan(dataclasses.replace(protocol, label_epsilon=0.5)), tables())
+        run = hs.simulate(hs.Plan(dataclasses.replace(protocol, label_epsilon=0.5), seed=0), tables())
         actual.append(run.raise_if_failed().results["guest"].labels.array)
     assert actual[0].tolist() == actual[1].tolist()
 

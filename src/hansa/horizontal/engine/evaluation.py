@@ -268,8 +268,8 @@ def _check_stop_in_secure_sum(rule: EarlyStopping) -> None:
     """Reject an early stopping rule whose metric would travel with the updates, because a secure sum carries only the loss."""
     if rule.ends and get_split(rule.metric) in ("train", "received") and rule.metric != "train_loss":
         raise ConfigError(
-            f"EarlyStopping: a secure sum does not carry '{rule.metric}', so the run would never stop; watch a party_"
-            " metric with evaluation.parties_every = 1, or state the aggregation 'mean', which shows the server each update"
+            f"EarlyStopping: a secure sum does not carry '{rule.metric}', so the run would never stop; watch train_loss"
+            " or a party_ metric with evaluation.parties_every = 1, or state the aggregation 'mean', which shows the server each update"
         )
 
 

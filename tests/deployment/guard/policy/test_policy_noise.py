@@ -88,9 +88,10 @@ def test_weak_noise_does_not_exempt_boosting_from_the_checker():
     assert "an epsilon of 1000" in find_refusal(POLICY, make_plan(1000.0))
     assert find_refusal(POLICY, make_plan(1.0)) == ""
 
-    # A node that checks no histogram relies on no noise.
+    # A node that checks no histogram relies on no noise, but its owner must admit nearly exact ones.
     unchecked = replace(POLICY, disclosure=DisclosureRules(check_training=False))
-    assert find_refusal(unchecked, make_plan(1000.0)) == ""
+    assert "allow_exact_histograms" in find_refusal(unchecked, make_plan(1000.0))
+    assert find_refusal(replace(unchecked, allow_exact_histograms=True), make_plan(1000.0)) == ""
 
 
 def test_max_delta_bounds_training_without_a_budget():
