@@ -165,7 +165,7 @@ def test_boosting_holds_out_a_site_behind_secure_aggregation(tmp_path: Path) -> 
 def test_boosting_does_not_train_on_held_out_clients() -> None:
     protocol = hs.FederatedGBDT(rounds=2, reveal_histograms=True, evaluation=hs.Evaluation(held_out_clients=1))
     plan = hs.Plan(protocol, hs.learners.BoostedTrees())
-    original = hs.simulate(plan, load()).raise_if_failed().params.flat.tobytes()
+    original = hs.simulate(plan, load()).params.flat.tobytes()
 
     is_unchanged = []
     for site in SITES:
@@ -176,7 +176,7 @@ def test_boosting_does_not_train_on_held_out_clients() -> None:
 
 def test_sums_of_a_single_run_are_saved_apart_from_its_metrics(tmp_path: Path) -> None:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3), SOFTMAX, preparation={"split_key": "none"})
-    run = hs.simulate(plan, load(), folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(plan, load(), folder=tmp_path / "run")
     assert not any(":" in name for name in run.metrics)
 
     sums = hs.read_run(tmp_path / "run").records[-1].sums

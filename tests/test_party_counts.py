@@ -103,7 +103,7 @@ def test_accountant_never_takes_the_minimum_for_the_cohort():
 )
 def test_simulation_and_explanation_equal_those_of_the_written_number(parts):
     shared, written = (make_plan(cohort, data=DIGITS, **parts) for cohort in (HALF, 4))
-    ours, expected = (hs.simulate(plan, progress=False).raise_if_failed() for plan in (shared, written))
+    ours, expected = (hs.simulate(plan, progress=False) for plan in (shared, written))
     assert ours.plan == written
     np.testing.assert_array_equal(ours.params.flat, expected.params.flat)
 

@@ -32,7 +32,7 @@ def train(folder: Path, data: FederatedData = DATA, aggregation: Any = None, **s
     options = {name: settings.pop(name) for name in ("keep_checkpoints", "faults") if name in settings}
     protocol = hs.FedAvg(**{"rounds": 12, "cohort": 3, **settings})
     plan = hs.Plan(protocol, LEARNER, aggregation or hs.mean(), seed=5, preparation=UNSCALED)
-    return hs.simulate(plan, data, folder=folder, progress=False, **options).raise_if_failed()
+    return hs.simulate(plan, data, folder=folder, progress=False, **options)
 
 
 def with_other_rows(party: str) -> SmallData:
@@ -45,7 +45,7 @@ def with_other_rows(party: str) -> SmallData:
 def test_unseen_clients_do_not_shift_restart_round(tmp_path: Path) -> None:
     train(tmp_path / "run", rounds=5, keep_checkpoints=1, evaluation=hs.Evaluation(held_out_clients=2))
     outcome = unlearn_party(tmp_path / "run", "client-1", DATA, out=tmp_path / "without").run
-    retrained = hs.simulate(outcome.plan, WithoutParty(DATA, "client-1"), progress=False).raise_if_failed()
+    retrained = hs.simulate(outcome.plan, WithoutParty(DATA, "client-1"), progress=False)
     assert outcome.params is not None
     assert outcome.params.equals(retrained.params), "the party left a trace in the checkpoint"
 
@@ -79,7 +79,7 @@ def test_gbdt_supports_unlearning(tmp_path: Path) -> None:
     after = []
     for name, data in (("a", DATA), ("b", with_other_rows("client-2"))):
         plan = hs.Plan(hs.FederatedGBDT(rounds=1, reveal_histograms=True), trees)
-        hs.simulate(plan, data, folder=tmp_path / name, progress=False).raise_if_failed()
+        hs.simulate(plan, data, folder=tmp_path / name, progress=False)
         after.append(unlearn_party(tmp_path / name, "client-2", data, out=tmp_path / f"{name}-without"))
     assert after[0].run.params is not None
     assert after[0].run.params.equals(after[1].run.params)
@@ -93,7 +93,7 @@ def test_restarts_from_last_unaffected_checkpoint(tmp_path: Path) -> None:
     for party in NAMES[:3]:
         actual = unlearn_party(tmp_path / "run", party, DATA, out=tmp_path / party)
         since[party] = actual.since
-        retrained = hs.simulate(actual.run.plan, WithoutParty(DATA, party), progress=False).raise_if_failed()
+        retrained = hs.simulate(actual.run.plan, WithoutParty(DATA, party), progress=False)
         assert actual.run.params is not None
         assert actual.run.params.equals(retrained.params), f"{party} left a trace in the checkpoint"
         assert [record.round for record in actual.run.history] == list(range(6))
@@ -107,7 +107,7 @@ def test_membership_inference_fails_after_unlearning(tmp_path: Path) -> None:
     data = hs.data.from_parties(clinics)
     overfitted = hs.learners.Softmax(optimizer=hs.SGD(1.0), epochs=20)
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=3), overfitted)
-    hs.simulate(plan, data, folder=tmp_path / "run", progress=False).raise_if_failed()
+    hs.simulate(plan, data, folder=tmp_path / "run", progress=False)
     aucs = unlearn_party(tmp_path / "run", "clinic-1", data, out=tmp_path / "without").found
     assert aucs is not None
     assert aucs[0] > 0.85
@@ -119,11 +119,11 @@ def test_federaser_replays_run_and_approximates_retraining(
     tmp_path: Path,
 ) -> None:
     plan = hs.Plan(FedEraser(rounds=8, cohort=8), replace(LEARNER, epochs=4), hs.mean(), seed=5)
-    run = hs.simulate(plan, DATA, folder=tmp_path / "run", progress=False).raise_if_failed()
-    flat = hs.simulate(replace(plan, protocol=hs.FedAvg(rounds=8, cohort=8)), DATA).raise_if_failed()
+    run = hs.simulate(plan, DATA, folder=tmp_path / "run", progress=False)
+    flat = hs.simulate(replace(plan, protocol=hs.FedAvg(rounds=8, cohort=8)), DATA)
     assert run.params is not None
     assert run.params.equals(flat.params), "without a history it is FedAvg"
-    again = hs.simulate(plan, DATA, inputs={"history": run}).raise_if_failed()
+    again = hs.simulate(plan, DATA, inputs={"history": run})
     assert run.params.equals(again.params)
 
     exact, approximate = (

@@ -30,7 +30,7 @@ def measure(size: Size) -> Figures:
     answers = list[Answer]()
 
     def query() -> None:
-        answer = hs.simulate(plan, data, progress=False).raise_if_failed().results["server"]
+        answer = hs.simulate(plan, data, progress=False).results["server"]
         assert isinstance(answer, Answer)
         answers.append(answer)
 

@@ -37,7 +37,7 @@ def measure(size: Size) -> Figures:
     def fit_federated(name: str, aggregation: Any) -> None:
         # The data are loaded each time, or the sites would reuse the design matrix of the last repetition.
         plan = hs.Plan(Analysis(query=Regression(formula=FORMULA, family="logistic")), aggregation=aggregation)
-        answer = hs.simulate(plan, hs.data.load(sites), progress=False).raise_if_failed().results["server"]
+        answer = hs.simulate(plan, hs.data.load(sites), progress=False).results["server"]
         assert isinstance(answer, Answer)
         coefficients[name] = [answer.columns["coefficient"], answer.columns["standard_error"]]
 

@@ -30,7 +30,7 @@ def train(n_users: int, separation: int, learner: Learner, seed: int) -> hs.Run:
         evaluate_every=15,
     )
     plan = hs.Plan(fleet, learner, seed=seed)
-    return hs.simulate(plan, hs.data.from_parties(users), progress=False, workers=1).raise_if_failed()
+    return hs.simulate(plan, hs.data.from_parties(users), progress=False, workers=1)
 
 
 def main() -> None:

@@ -181,7 +181,7 @@ def time_secureboost(
     """
     ids = np.arange(len(y))
     parties = {"guest": hs.data.arrays(guest, y.astype(np.int64), ids=ids), "host": hs.data.arrays(host, None, ids=ids)}
-    aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties, progress=False).raise_if_failed()
+    aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties, progress=False)
     level: Level = "toy" if size.quick else "112-bit"
     boosting = hs.vertical.SecureBoost(trees=trees, test=0.0, security_level=level, **settings)
     okamoto_uchiyama_secret_key.cache_clear()
@@ -204,7 +204,7 @@ def _measure_tree(x: Array, y: Array, size: Size) -> Figure:
     ids = np.arange(len(x))
     half = COLUMNS // 2
     parties = {"guest": hs.data.arrays(x[:, :half], y, ids=ids), "host": hs.data.arrays(x[:, half:], None, ids=ids)}
-    aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties).raise_if_failed()
+    aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties)
 
     joined = hs.learners.GradientBoosting(rounds=1, max_depth=5, max_bins=BINS, validation_fraction=0.0)
     seconds = list[float]()
@@ -218,5 +218,5 @@ def _measure_tree(x: Array, y: Array, size: Size) -> Figure:
     trees = replace(joined, rounds=size.of(6, 2))
     plan = hs.Plan(hs.vertical.SecureBoost(trees=trees), inputs={"alignment": "run:aligned"})
     with patch.dict(os.environ, {CORES_VARIABLE: "1"}):  # the CPU clock does not count forked children
-        hs.simulate(plan, parties, inputs={"alignment": aligned}, trackers=[timer], progress=False).raise_if_failed()
+        hs.simulate(plan, parties, inputs={"alignment": aligned}, trackers=[timer], progress=False)
     return Figure("vertical/secureboost/tree", timer.seconds_per_round, "s", "plaintext, joined table", median(seconds))

@@ -58,7 +58,7 @@ def _compare(name: str, sites: dict[str, tuple[Array, Array]], size: Size, **set
     protocol = hs.FedAvg(rounds=size.of(12, 2), evaluation=hs.Evaluation(parties=0))
     plan = hs.Plan(protocol, learner, hs.mean())
     data = hs.data.from_parties(sites, test=0)
-    hs.simulate(plan, data, trackers=[timer], workers=1, threads=1, progress=False).raise_if_failed()
+    hs.simulate(plan, data, trackers=[timer], workers=1, threads=1, progress=False)
 
     plain_rate = _CLIENTS / median(plain_seconds[1:])
     return Figure(name, _CLIENTS / timer.seconds_per_round, "updates/s", "plain PyTorch loop", plain_rate)

@@ -64,7 +64,7 @@ def time_run(aggregation: Aggregation[Any, Any], size: Size, parties: int = PART
     trees = hs.learners.BoostedTrees(max_depth=size.of(DEPTH, 2), max_bins=BINS, colsample_bynode=1.0)
     plan = hs.Plan(protocol, trees, aggregation)
     timer = BlockTimer(rounds=1, warm=1)
-    run = hs.simulate(plan, data, trackers=[timer], progress=False).raise_if_failed()
+    run = hs.simulate(plan, data, trackers=[timer], progress=False)
 
     return Timing(run.params, timer.seconds_per_round, timer.first - timer.seconds_per_round)
 
@@ -117,7 +117,7 @@ def measure_against_xgboost(size: Size) -> Figures:
     )
 
     seconds = time_interleaved(
-        {"ours": lambda: hs.simulate(plan, data, progress=False).raise_if_failed(), "theirs": lambda: pooled.fit(x, y)},
+        {"ours": lambda: hs.simulate(plan, data, progress=False), "theirs": lambda: pooled.fit(x, y)},
         size.of(3, 1),
     )
     loading = float(subprocess.check_output([sys.executable, "-c", _LOAD_KERNELS]))
@@ -158,7 +158,7 @@ def measure_proposed_trees(size: Size) -> Figures:
 
     def train(count: int) -> None:
         data = hs.data.arrays(x[:count], y[:count]).partition(hs.data.IID(), parties=PARTIES)
-        models[count] = hs.simulate(plan, data, progress=False).raise_if_failed().params
+        models[count] = hs.simulate(plan, data, progress=False).params
 
     trained = slice(4 * rows // 5)
     sides = {"ours": lambda: train(rows), "theirs": lambda: pooled.fit(x[trained], y[trained])}

@@ -58,7 +58,7 @@ def train(kind: str, table: Any, size: Size) -> ModelArtifact:
         for site in range(3):
             table[site::3].to_csv(Path(folder, f"site{site}.csv"), index=False)
         data = hs.data.load(f"csv:{folder}/*.csv")
-        model = hs.simulate(plan, data, progress=False, baselines=False).raise_if_failed().artifact()
+        model = hs.simulate(plan, data, progress=False, baselines=False).artifact()
 
     trees = decode_trees(model.learner, model.params)
     if trees is None:

@@ -54,7 +54,7 @@ def simulate_app(python: Path, clients: int, folder: Path) -> tuple[float, Array
     timer = BlockTimer(1, 1, clock=perf_counter)
     with patch.object(sys, "path", [*sys.path, packages]), patch.dict(os.environ, PYTHONPATH=packages):
         plan = Flower.from_project(HERE / "digits_app", parties=clients, model_file=folder / "initial.safetensors")
-        result = hs.simulate(plan, seed=0, trackers=[timer], workers=os.cpu_count() or 1).raise_if_failed()
+        result = hs.simulate(plan, seed=0, trackers=[timer], workers=os.cpu_count() or 1)
 
     assert result.params is not None
     return timer.seconds_per_round, result.params.flat

@@ -89,7 +89,7 @@ def federated_trainer(method: str, overrides: Mapping[str, Any] | None = None) -
         plan = build_plan(SETTING, method, None, overrides or {}, reduced=False)
         assert isinstance(plan.learner, Torch)
         plan = replace(plan, learner=replace(plan.learner, model=build_heart_model(seed)))
-        last = hs.simulate(plan, data.parties, seed=seed).raise_if_failed().history[-1]
+        last = hs.simulate(plan, data.parties, seed=seed).history[-1]
         return Accuracy(
             last.metrics["test_accuracy"], tuple(last.parties[name]["accuracy"] for name in data.parties.names)
         )
@@ -170,7 +170,7 @@ def train_with_dp(data: Hospitals, epsilon: float, seeds: Sequence[int] = SEEDS)
         trainer = replace(
             learner(seed, hs.SGD(0.3), steps=steps), batch_size=1000, engine="auto", dp_sgd=DPSGDConfig(noise)
         )
-        last = hs.simulate(hs.Plan(protocol, trainer, hs.mean()), data.parties, seed=seed).raise_if_failed().history[-1]
+        last = hs.simulate(hs.Plan(protocol, trainer, hs.mean()), data.parties, seed=seed).history[-1]
         accuracies += [last.parties[name]["accuracy"] for name in HOSPITALS]
 
     return float(np.mean(accuracies))

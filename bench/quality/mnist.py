@@ -163,7 +163,7 @@ def count_rounds(
     """Run until the target, and count the rounds."""
     start = perf_counter()
     settings = plan(model, rate=rate, epochs=epochs, rounds=rounds, every=every)
-    run = hs.simulate(settings, data, seed=seed, workers=workers).raise_if_failed()
+    run = hs.simulate(settings, data, seed=seed, workers=workers)
     curve = run.curve("test_accuracy")
     ran = max(record.round for record in run.history)
     best = max(value for _, value in curve)

@@ -144,7 +144,7 @@ def accuracies(
     compare = PersonalizationBaselines(tuple(models), local_epochs=trial.local_epochs) if protocol == "fedavg" else None
     evaluation = hs.Evaluation(every=0, parties=len(data), held_out_clients=trial.unseen, compare=compare)
     method = PROTOCOLS[protocol](rounds=rounds or trial.rounds, cohort=trial.cohort, evaluation=evaluation)
-    run = hs.simulate(hs.Plan(method, trial.learner(), hs.mean()), data, seed=seed, workers=1).raise_if_failed()
+    run = hs.simulate(hs.Plan(method, trial.learner(), hs.mean()), data, seed=seed, workers=1)
     unseen = Uniform().draw(public_rng(seed, "server", "unseen"), data.names, trial.unseen) if trial.unseen else ()
     seen = [scores for party, scores in run.history[-1].parties.items() if party not in unseen]
     percentiles = {

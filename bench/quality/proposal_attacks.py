@@ -116,7 +116,7 @@ def run_study(seed: int, *, rows: int = 0, columns: int = 0, sites: int = 0, pro
         mock.patch.object(Summation, "aggregate", record),
         mock.patch.object(HistogramRound, "_sum_histograms", record_histograms),
     ):
-        params = hs.simulate(plan, data, seed=seed, progress=False).raise_if_failed().params
+        params = hs.simulate(plan, data, seed=seed, progress=False).params
 
     assert params is not None
     trains = [data.shard(site).train for site in range(sites)]

@@ -57,7 +57,7 @@ def train_and_attack(data: Mapping[str, Any], plan: hs.Plan) -> tuple[float, flo
     assert isinstance(plan.protocol, SecureBoost)
     learner = plan.protocol.trees
 
-    run = hs.simulate(plan, data, record=("host",)).raise_if_failed()
+    run = hs.simulate(plan, data, record=("host",))
     part = run.results["guest"]
     assert isinstance(part, GuestTrees)
     rows = part.own.alignment.sort_training_first()

@@ -47,7 +47,7 @@ def measure(size: Size) -> Figures:
         "/defaults": hs.Plan(SecureBoost()),
     }
     for suffix, plan in list(plans.items())[: size.of(len(plans), 1)]:
-        run = hs.simulate(plan, data, record=("guest", "host")).raise_if_failed()
+        run = hs.simulate(plan, data, record=("guest", "host"))
         guest = run.results["guest"]
         host = run.results["host"]
         assert isinstance(guest, GuestTrees) and isinstance(host, OwnSplits)

@@ -81,7 +81,7 @@ def train_and_attack(epochs: int = EPOCHS, seed: int = 0, **settings: Any) -> tu
     """Train with a defence, and return the attacks' scores and the baselines from each party's own features."""
     data, strips, labels = digits()
     protocol = SplitLearning(epochs=epochs, **SMALL_NETWORK, **settings)
-    run = hs.simulate(hs.Plan(protocol), data, record=("guest", "first"), seed=seed).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol), data, record=("guest", "first"), seed=seed)
     guest = run.results["guest"]
     host = run.results["first"]
     assert isinstance(guest, NetworkPart) and isinstance(host, NetworkPart)

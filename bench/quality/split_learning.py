@@ -86,7 +86,7 @@ def measure(size: Size) -> Figures:
 def attack_defaults(data: Mapping[str, Any]) -> tuple[float, float]:
     """Train with the defaults, and return the test AUC and the strongest label attack's AUC."""
     plan = hs.Plan(SplitLearning())
-    run = hs.simulate(plan, data, record=("host",)).raise_if_failed()
+    run = hs.simulate(plan, data, record=("host",))
     guest = run.results["guest"]
     host = run.results["host"]
     assert isinstance(guest, NetworkPart) and isinstance(host, NetworkPart) and isinstance(plan.protocol, SplitLearning)
@@ -101,7 +101,7 @@ def attack_defaults(data: Mapping[str, Any]) -> tuple[float, float]:
 def train_and_attack(data: Mapping[str, Any], epochs: int, **settings: Any) -> tuple[float, float, float]:
     """Train, and return the test AUC, the strongest label attack's AUC, and the guest-only AUC."""
     plan = hs.Plan(SplitLearning(epochs=epochs, batch_size=BATCH, **SMALL_NETWORK, **settings))
-    run = hs.simulate(plan, data, record=("host",)).raise_if_failed()
+    run = hs.simulate(plan, data, record=("host",))
     part = run.results["guest"]
     host = run.results["host"]
     assert isinstance(part, NetworkPart) and isinstance(host, NetworkPart)
@@ -124,7 +124,7 @@ def score_true_labels(run: hs.Run, data: Mapping[str, Any], guest: Dataset, trai
     rows = part.alignment.sort_training_first()[train_rows:]
     test = hs.data.arrays(guest.x[rows], None, ids=guest.ids[rows])
     plan = hs.Plan(JointPrediction(), inputs={"model": "run:training"})
-    predictions = hs.simulate(plan, {**data, "guest": test}, inputs={"model": run}).raise_if_failed().results["guest"]
+    predictions = hs.simulate(plan, {**data, "guest": test}, inputs={"model": run}).results["guest"]
     assert isinstance(predictions, Predictions)
 
     return float(roc_auc(guest.y[rows][predictions.rows.array], predictions.values.array))

@@ -87,7 +87,7 @@ def fit_logistic(x: Array, y: Array) -> Any:
 def train_regression(guest: Array, host: Array, y: Array, **settings: Any) -> Mapping[str, RegressionPart]:
     """Train a regression on all rows with a toy key, which does not affect the weights, and return both parts."""
     protocol = VerticalRegression(test=0.0, scheme="okamoto-uchiyama", security_level="toy", **settings)
-    run = hs.simulate(hs.Plan(protocol), tables(guest, host, y), progress=False).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol), tables(guest, host, y), progress=False)
     parts = {name: part for name, part in run.results.items() if isinstance(part, RegressionPart)}
     assert len(parts) == 2
     return parts
@@ -134,7 +134,7 @@ def _measure_vehicle(size: Size) -> Figure:
     y = y.astype(np.int64)
     joined = np.concatenate([guest, host], axis=1)
     protocol = MPCRegression(classes=4, epochs=size.of(100, 2), test=0.0)
-    parts = hs.simulate(hs.Plan(protocol), tables(guest, host, y), progress=False).raise_if_failed().results
+    parts = hs.simulate(hs.Plan(protocol), tables(guest, host, y), progress=False).results
     classes = (parts["guest"].scores(guest) + parts["host"].scores(host)).argmax(axis=1)
     accuracy, exact = (
         float((predicted == y).mean()) for predicted in (classes, fit_logistic(joined, y).predict(joined))
@@ -146,7 +146,7 @@ def _measure_vehicle(size: Size) -> Figure:
 def train_secureboost(guest: Array, host: Array, y: Array, trees: GradientBoosting) -> Array:
     """Return SecureBoost's predictions for its training rows."""
     plan = hs.Plan(SecureBoost(trees=trees, test=0.0, security_level="toy"))
-    part = hs.simulate(plan, tables(guest, host, y), progress=False).raise_if_failed().results["guest"]
+    part = hs.simulate(plan, tables(guest, host, y), progress=False).results["guest"]
     assert isinstance(part, GuestTrees)
     predictions = np.empty(len(y))
     predictions[part.own.alignment.sort_training_first()] = LOSSES[part.loss].inverse_link(part.scores.array)

@@ -100,7 +100,7 @@ def _psi(shape: Shape) -> Job:
 
 def _secureboost(shape: Shape) -> Job:
     plan, parties, _ = _psi(shape)
-    aligned = hs.simulate(plan, parties, progress=False).raise_if_failed()
+    aligned = hs.simulate(plan, parties, progress=False)
     protocol = hs.vertical.SecureBoost(
         trees=hs.learners.GradientBoosting(rounds=shape.rounds, max_depth=3, max_bins=16, validation_fraction=0.0)
     )
@@ -154,7 +154,7 @@ def _compare(size: Size, quantity: str, unit: str, cost: Callable[[Job], float])
 def _simulate(job: Job) -> None:
     plan, data, inputs = job
     with tempfile.TemporaryDirectory() as folder:
-        hs.simulate(plan, data, inputs=inputs, folder=f"{folder}/run", progress=False).raise_if_failed()
+        hs.simulate(plan, data, inputs=inputs, folder=f"{folder}/run", progress=False)
 
 
 def _time(job: Job) -> float:

@@ -67,7 +67,7 @@ def run_psi(protocol: PSI, count: int) -> None:
     guest_ids, host_ids = _make_ids(count)
     bank = hs.data.arrays(np.zeros((count, 1)), np.zeros(count, int), ids=guest_ids)
     shop = hs.data.arrays(np.zeros((count, 1)), None, ids=host_ids)
-    run = hs.simulate(hs.Plan(protocol), {"guest": bank, "host": shop}, progress=False).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol), {"guest": bank, "host": shop}, progress=False)
     if run.metrics["common"] != count - count // 2:
         raise Disagreement(f"{run.metrics['common']:g} IDs in the intersection, expected {count - count // 2}")
 

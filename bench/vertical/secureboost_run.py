@@ -25,13 +25,13 @@ def main(path: str, rounds: str, scheme: Any, level: Any) -> None:
         "guest": hs.data.arrays(table["guest"], table["y"].astype(np.int64), ids=ids),
         "host": hs.data.arrays(table["host"], None, ids=ids),
     }
-    aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties, progress=False).raise_if_failed()
+    aligned = hs.simulate(hs.Plan(hs.vertical.PSI()), parties, progress=False)
 
     trees = hs.learners.GradientBoosting(rounds=int(rounds), max_depth=6, max_bins=64, validation_fraction=0.0)
     protocol = hs.vertical.SecureBoost(trees=trees, scheme=scheme, security_level=level)
     plan = hs.Plan(protocol, inputs={"alignment": "run:aligned"})
     start = process_time()
-    run = hs.simulate(plan, parties, inputs={"alignment": aligned}, progress=False).raise_if_failed()
+    run = hs.simulate(plan, parties, inputs={"alignment": aligned}, progress=False)
     seconds = process_time() - start
 
     guest: Any = run.results["guest"]

@@ -18,7 +18,7 @@ SLOW = Devices(kinds=((1.0, Device(latency=0.025)),))
 def train(depth: int, size: Size) -> tuple[float, float]:
     """Return the virtual training time and the test AUC at a pipeline depth."""
     protocol = SplitLearning(epochs=size.of(EPOCHS, 1), pipeline_depth=depth, **SMALL_NETWORK)
-    run = hs.simulate(hs.Plan(protocol), digits(100 if size.quick else None)[0], devices=SLOW).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol), digits(100 if size.quick else None)[0], devices=SLOW)
     return run.time, run.metrics["test_roc_auc"]
 
 

@@ -90,7 +90,7 @@ def cross_validate(
     common_inputs = options.pop("inputs", None) or {}
 
     def run(fold_plan: Plan, inputs: Mapping[str, Run]) -> Run:
-        return simulate(fold_plan, data, inputs={**common_inputs, **inputs}, **options).raise_if_failed()
+        return simulate(fold_plan, data, inputs={**common_inputs, **inputs}, **options)
 
     return run_folds(plan, folds, selection, run, list_sites)
 

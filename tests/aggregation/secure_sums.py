@@ -26,7 +26,7 @@ def plan(aggregation: Any, learner: Any = None, rounds: int = 2, cohort: int = 5
 
 
 def train_model(aggregation: Any, **settings: Any) -> Array:
-    return laws.outcome(hs.simulate(plan(aggregation, **settings), DATA).raise_if_failed(), "server")
+    return laws.outcome(hs.simulate(plan(aggregation, **settings), DATA), "server")
 
 
 Change = Callable[[Any], Message]

@@ -177,7 +177,7 @@ def test_lost_contribution_leaves_stage_state_unchanged(seed: int) -> None:
     protocol = FedAvg(rounds=5, cohort=3, quorum=0.1, missed_quorum="skip", evaluation=Evaluation(parties=0))
     plan = hansa.Plan(protocol, Softmax(batch_size=8), RecordingStage("a") | mean(), seed=seed)
     faults = FaultPlan(drop=0.4, only=("Contribution",))
-    run = hansa.simulate(plan, iris(3), faults=faults, record=("server",)).raise_if_failed()
+    run = hansa.simulate(plan, iris(3), faults=faults, record=("server",))
     arrived = [
         (sender, message.round) for sender, message in run.view("server").messages if isinstance(message, Contribution)
     ]

@@ -76,4 +76,4 @@ def simulate(text, paths, options=""):
     """Run a plan with each site's file prepared on its own, as a node does it."""
     sites = "\n".join(f'sites.{name}.path = "{path.as_posix()}"' for name, path in paths.items())
     plan, _ = hs.plan.parse(f'{text}\n[data]\nsource = "csv:{options}"\n{sites}', {})
-    return hs.simulate(plan, progress=False).raise_if_failed()
+    return hs.simulate(plan, progress=False)

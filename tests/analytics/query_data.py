@@ -31,6 +31,6 @@ GRID = tuple(float(time) for time in range(1, 21))
 
 def answer(query: Query, data: Any = DATA, aggregation: Any = None, **settings: Any) -> Answer:
     plan = hs.Plan(Analysis(query=query, **{"min_rows": 1, **settings}), aggregation=aggregation or hs.mean())
-    result = hs.simulate(plan, data).raise_if_failed().results["server"]
+    result = hs.simulate(plan, data).results["server"]
     assert isinstance(result, Answer)
     return result

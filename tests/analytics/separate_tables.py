@@ -18,7 +18,7 @@ def read_apart(frames):
 
 def ask(query, data, min_rows=5, aggregation=SECURE, **settings):
     plan = hs.Plan(Analysis(query=query, min_rows=min_rows), aggregation=aggregation, **settings)
-    return hs.simulate(plan, data).raise_if_failed().results["server"]
+    return hs.simulate(plan, data).results["server"]
 
 
 def make_tables(sites=3, covering=2):

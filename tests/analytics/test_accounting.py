@@ -140,7 +140,7 @@ def test_rows_are_left_out_for_the_first_reason_that_applies():
 def test_counts_cover_the_sites_that_remain_after_a_dropout():
     plan = hs.Plan(Analysis(query=Statistics(("age",)), quorum=0.5, deadline=5.0), aggregation=hs.mean())
     faults = FaultPlan(crashes=(Crash("south", at=1.0),), delay=(0.6, 0.6))
-    run = hs.simulate(plan, hs.data.load(draw_sites()), faults=faults).raise_if_failed()
+    run = hs.simulate(plan, hs.data.load(draw_sites()), faults=faults)
 
     accounting = run.results["server"].accounting
     assert (accounting.rows_read, accounting.rows_used, accounting.sites) == (400, 400, 2)
@@ -365,7 +365,7 @@ def test_driver_gets_the_accounting_and_merged_spellings():
     protocol = hs.Driven(
         main=ask_twice, rounds=0, queries={"kinds": analytics.HeavyHitters("kind"), "attrition": Attrition()}
     )
-    hs.simulate(hs.Plan(protocol, aggregation=SECURE, cohort=COHORT), read_apart(sites)).raise_if_failed()
+    hs.simulate(hs.Plan(protocol, aggregation=SECURE, cohort=COHORT), read_apart(sites))
 
 
 @pytest.mark.slow

@@ -75,7 +75,7 @@ def test_exact_quantiles_under_secure_aggregation() -> None:
 
 def test_dropout_is_excluded_from_every_sum() -> None:
     faults = FaultPlan(crashes=(Crash("client-2", at=1.0),), delay=(0.6, 0.6))
-    run = hs.simulate(plan(Statistics(("age",)), quorum=0.5, deadline=5.0), DATA, faults=faults).raise_if_failed()
+    run = hs.simulate(plan(Statistics(("age",)), quorum=0.5, deadline=5.0), DATA, faults=faults)
     result = run.results["server"]
     assert isinstance(result, Answer)
     remaining = np.concatenate(

@@ -50,7 +50,7 @@ def ask(tmp_path):
         data = hs.data.load(f"csv:{file}?party=site&missing=keep{target}{options}")
         protocol = Analysis(query=query, min_rows=min_rows or (5 if secure else 1))
         plan = hs.Plan(protocol, aggregation=SECURE if secure else hs.mean())
-        return hs.simulate(plan, data).raise_if_failed().results["server"]
+        return hs.simulate(plan, data).results["server"]
 
     return run
 

@@ -183,7 +183,7 @@ def test_range_must_suit_the_columns() -> None:
 
 def simulate(query: Query, aggregation: Any = None, sites: Any = SITES, cohort: Any = None, **settings: Any) -> Answer:
     plan = hs.Plan(Analysis(query=query, **settings), aggregation=aggregation or hs.mean(), cohort=cohort or {})
-    answer: Answer = hs.simulate(plan, hs.data.load(sites)).raise_if_failed().results["server"]
+    answer: Answer = hs.simulate(plan, hs.data.load(sites)).results["server"]
     return answer
 
 

@@ -24,7 +24,7 @@ def ask(query, tables, *, options=None, **settings):
     settings = {"aggregation": hs.secure_sum(), "optional_columns": OPTIONAL} | settings
     plan = hs.Plan(Analysis(query=query), **settings)
     data = hs.data.load(tables, **options or {})
-    return hs.simulate(plan, data, progress=False).raise_if_failed().results["server"]
+    return hs.simulate(plan, data, progress=False).results["server"]
 
 
 MODEL = Regression(formula="age ~ lactate + ward")

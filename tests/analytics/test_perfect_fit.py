@@ -35,7 +35,7 @@ def ask(query, frame, *, secure=True):
     sites = hs.data.load({site: frame.iloc[index::3] for index, site in enumerate("abc")})
     aggregation = hs.clip(1.0) | hs.secure_sum() if secure else hs.mean()
     plan = hs.Plan(Analysis(query=query, min_rows=1), aggregation=aggregation)
-    return hs.simulate(plan, sites, progress=False).raise_if_failed().results["server"]
+    return hs.simulate(plan, sites, progress=False).results["server"]
 
 
 @pytest.mark.slow(except_for=["large covariate-False", "robust poisson-True", "robust-False"])

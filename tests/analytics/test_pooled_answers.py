@@ -49,7 +49,7 @@ FRAME = make_frame()
 def ask(query, frame=FRAME, options=None, aggregation=None, **settings):
     data = hs.data.load(frame, party="site", **(options or {})).partition(hs.data.ByColumn("site"))
     plan = hs.Plan(Analysis(query=query, **{"min_rows": 1, **settings}), aggregation=aggregation or hs.mean())
-    return hs.simulate(plan, data).raise_if_failed().results["server"]
+    return hs.simulate(plan, data).results["server"]
 
 
 @pytest.mark.slow(except_for=["1-1000000000.0"])

@@ -55,7 +55,7 @@ def test_moments() -> None:
 def test_known_range_saves_a_round_and_gives_histograms() -> None:
     names, low, high = ("age", "dose", "ward"), (0.0, 9900.0, 0.0), (100.0, 10100.0, 3.0)
     plan = hs.Plan(Analysis(query=Statistics(names, low, high, bins=4)), aggregation=SECURE)
-    run = hs.simulate(plan, DATA).raise_if_failed()
+    run = hs.simulate(plan, DATA)
     assert [record.round for record in run.history] == [1]
     result: Any = run.results["server"]
     columns = [AGE, DOSE, WARD]

@@ -34,7 +34,7 @@ def write_sites(folder, last_table, **last_options):
 
 def ask(query, data):
     plan = hs.Plan(Analysis(query=query), aggregation=SECURE, data=data)
-    return hs.simulate(plan, progress=False).raise_if_failed().results["server"]
+    return hs.simulate(plan, progress=False).results["server"]
 
 
 @pytest.mark.parametrize("query", [Statistics(columns=("admitted",)), Regression(("admitted",), "dose")])
@@ -68,7 +68,7 @@ def test_follow_up_rejects_a_serial_number_beside_a_date():
     sites = hs.data.load(dict.fromkeys("abc", WITH_DATES.assign(left=SERIALS + 30)))
     plan = hs.Plan(Analysis(query=Survival(time="left", event="died", entry="admitted")), aggregation=SECURE)
     with pytest.raises(RunError, match="only one of the columns 'left' and 'admitted' holds dates"):
-        hs.simulate(plan, sites, progress=False).raise_if_failed()
+        hs.simulate(plan, sites, progress=False)
 
 
 @pytest.mark.slow

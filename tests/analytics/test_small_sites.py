@@ -52,7 +52,7 @@ def make_tables(sizes):
 def ask(query, sizes, aggregation=SECURE):
     tables = make_tables(sizes)
     plan = hs.Plan(Analysis(query=query), aggregation=aggregation)
-    return hs.simulate(plan, hs.data.load(tables), progress=False).raise_if_failed().results["server"]
+    return hs.simulate(plan, hs.data.load(tables), progress=False).results["server"]
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,7 @@ def test_answers_do_not_depend_on_how_columns_are_read(tmp_path, monkeypatch, qu
 
     def ask():
         data = source.partition(hs.data.IID(), parties=2, test=0.2)
-        run = hs.simulate(hs.Plan(Analysis(query=query, min_rows=2)), data, progress=False).raise_if_failed()
+        run = hs.simulate(hs.Plan(Analysis(query=query, min_rows=2)), data, progress=False)
         answer = run.results["server"]
         return repr([answer[name] for name in answer.names]), answer.accounting, answer.sentences
 

@@ -30,7 +30,7 @@ def make_plan(query, **settings):
 
 
 def mean_of(column, data):
-    return hs.simulate(make_plan(Statistics((column,))), data).raise_if_failed().results["server"]["mean"][column]
+    return hs.simulate(make_plan(Statistics((column,))), data).results["server"]["mean"][column]
 
 
 def measure(file, query, options="", entries=None, **settings):
@@ -52,7 +52,7 @@ def test_other_columns_never_block_a_plan_file(tmp_path, data):
     FRAME[20:].iloc[:, ::-1].to_csv(tmp_path / "site-b.csv", index=False)
     plan = make_plan(Statistics(("age", "ill"))).to_toml()
     (tmp_path / "plan.toml").write_text(f"{plan}\n[data]\n{data}\n")
-    run = hs.simulate(tmp_path / "plan.toml", folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(tmp_path / "plan.toml", folder=tmp_path / "run")
     assert run.results["server"]["mean"] == pytest.approx({"age": FRAME.age.mean(), "ill": 2 / 3})
     assert f"{FRAME.age.mean():.6g}" in (tmp_path / "run" / "report.html").read_text(encoding="utf-8")
 

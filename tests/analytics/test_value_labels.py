@@ -65,7 +65,7 @@ def test_a_single_query_and_files_that_are_read_together_agree_too(tmp_path, que
     assert str(ask(tmp_path / "mixed", MIXED, text, options=options)) == str(expected)
 
     together = hs.data.load(f"csv:{tmp_path}/mixed/*{options}").partition(hs.data.ByColumn("file"))
-    run = hs.simulate(hs.plan.parse(text, {})[0], together, progress=False).raise_if_failed()
+    run = hs.simulate(hs.plan.parse(text, {})[0], together, progress=False)
     assert str(run.results["server"]) == str(expected)
 
 

@@ -66,7 +66,7 @@ def open_all(folder):
     assert run.params.size
     assert run.features["shape"] == [2]
     party_states.read(folder, [PartyState, RoundState])
-    hs.simulate(PLAN, DATA, folder=folder, resume=True).raise_if_failed()
+    hs.simulate(PLAN, DATA, folder=folder, resume=True)
 
 
 def test_run_files_have_format_markers(finished):
@@ -80,7 +80,7 @@ def test_vertical_run_files_have_format_markers(tmp_path):
     (tmp_path / "b.csv").write_text("id,z\n" + "".join(f"{i},{i % 5}\n" for i in rows))
     roles = '[data.roles]\nguest = "csv:a.csv?ids=id&target=y"\nhost = { b = "csv:b.csv?ids=id" }\n'
     (tmp_path / "plan.toml").write_text(f'[protocol]\nname = "mpc_regression"\nepochs = 1\n{roles}')
-    folder = hs.simulate(tmp_path / "plan.toml", folder=tmp_path / "run").raise_if_failed().folder
+    folder = hs.simulate(tmp_path / "plan.toml", folder=tmp_path / "run").folder
     assert (folder / "part-b.safetensors").exists()
     assert_inventory(folder)
 

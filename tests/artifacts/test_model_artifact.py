@@ -64,7 +64,7 @@ def test_party_selects_its_personalized_model(kind, tmp_path, capsys):
     data = load(table)
     protocol = kind(rounds=2, cohort=2) if kind in PERSONALIZED else kind(rounds=2)
     plan = hs.Plan(protocol, learner, preparation=SPLIT_AS_LOADED)
-    run = hs.simulate(plan, data, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(plan, data, folder=tmp_path / "run")
     saved, train = hs.read_run(run.folder), data.shard(1).train
     own = run.personal("b", train)
     assert saved.personal("b").equals(own) and run.artifact(party="b").params.equals(own)
@@ -176,7 +176,7 @@ def test_warm_start_keeps_the_meaning_of_the_weights(change, route, tmp_path):
     inputs = {"run": {"model": first}, "folder": {}, "file": {"model": file if party else shutil.copy(file, tmp_path)}}
     plan = make_plan(1, inputs={} if route == "file" else {"model": "run:first"})
     data = load(table, **later_options)
-    later = hs.simulate(plan, data, inputs=inputs[route], folder=tmp_path / "later").raise_if_failed()
+    later = hs.simulate(plan, data, inputs=inputs[route], folder=tmp_path / "later")
     rows = [(name, table.iloc[data.shard(index).test.rows]) for index, name in enumerate(data.names)]
     correct = [first.predict(test, party=name if party else "") == test.ill for name, test in rows]
     assert later.curve("test_accuracy")[0][1] == pytest.approx(np.concatenate(correct).mean())

@@ -30,7 +30,7 @@ def train(folder: Path, options: str = "", **settings: Any) -> hs.monitoring.Sav
     data = hs.data.load(f"{SOURCE}{options}".replace("train.csv", str(folder / "train.csv")))
     learner = hs.learners.Softmax(optimizer=hs.SGD(0.3), **settings)
     plan = hs.Plan(hs.FedAvg(rounds=20, cohort=3), learner)
-    hs.simulate(plan, data.partition(hs.data.IID(), parties=3), folder=folder / "run").raise_if_failed()
+    hs.simulate(plan, data.partition(hs.data.IID(), parties=3), folder=folder / "run")
     return hs.read_run(folder / "run")
 
 
@@ -146,7 +146,7 @@ def test_probabilities_match_sklearn(tmp_path: Path, capsys: pytest.CaptureFixtu
     for name, kind in (("sure", linear_model.LogisticRegression(max_iter=5)), ("ranks", linear_model.Perceptron())):
         # The estimator itself is the oracle, so it must read the table's own numbers.
         plan = hs.Plan(hs.FedAvg(rounds=2, cohort=3), hs.learners.Sklearn(kind), preparation={"standardize": "none"})
-        hs.simulate(plan, data, folder=tmp_path / name).raise_if_failed()
+        hs.simulate(plan, data, folder=tmp_path / name)
     run = hs.read_run(tmp_path / "sure")
     _, x, _ = inference_rows.read(tmp_path / "train.csv", data.recipe)
     predicted = run.predict_proba(tmp_path / "train.csv")

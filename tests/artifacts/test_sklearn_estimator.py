@@ -44,7 +44,7 @@ def train(folder, kind, labels, suffix="csv"):
 
     protocol = hs.FederatedGBDT(rounds=5, reveal_histograms=True) if kind == "trees" else hs.FedAvg(rounds=15)
     plan = hs.Plan(protocol, LEARNERS[kind](), target="y", variables={"month": "MONTH(day)"})
-    hs.simulate(plan, hs.data.load(f"{suffix}:{folder}/*.{suffix}"), folder=folder / "run").raise_if_failed()
+    hs.simulate(plan, hs.data.load(f"{suffix}:{folder}/*.{suffix}"), folder=folder / "run")
 
     x = table[["day", "city", "ward", "fee", "dose"]].assign(note="text")
     return hs.read_model(folder / "run/model.safetensors"), x, pd.Series(table["y"].tolist())

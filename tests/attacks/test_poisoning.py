@@ -38,7 +38,7 @@ def run(
 ) -> hs.Run:
     protocol = kind(rounds=rounds, cohort=12, evaluation=hs.Evaluation(parties=0))
     plan = hs.Plan(protocol, LEARNER, aggregation or hs.mean("uniform"))
-    return hs.simulate(plan, clinics(), attacks=attacks, attack_controls=False, **changes).raise_if_failed()
+    return hs.simulate(plan, clinics(), attacks=attacks, attack_controls=False, **changes)
 
 
 @cache

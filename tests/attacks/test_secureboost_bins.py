@@ -25,7 +25,7 @@ def plan(rounds, bin_noise):
 @pytest.mark.slow
 @pytest.mark.parametrize(("bin_noise", "lowest", "highest"), [(0.0, 0.85, 1.0), (0.5, 0.35, 0.7)])
 def test_guest_recovers_only_the_bins_that_were_kept(bin_noise, lowest, highest):
-    run = hs.simulate(plan(20, bin_noise), DATA, record=("guest", "host")).raise_if_failed()
+    run = hs.simulate(plan(20, bin_noise), DATA, record=("guest", "host"))
     host = run.results["host"]
     estimate = bin_reconstruction_attack(*observed_histograms(run.view("guest"), run.view("host")))
     true = host.codes(DATA["host"].x[divide_rows(host.alignment).fitted])

@@ -36,7 +36,7 @@ def train(protocol: SplitLearning, rows: int = ROWS) -> tuple[hs.Run, NetworkPar
         "guest": hs.data.arrays(X[:rows, :1], Y[:rows], ids=ids),
         "host": hs.data.arrays(X[:rows, 1:], None, ids=ids),
     }
-    run = hs.simulate(hs.Plan(protocol), data, record=("guest", "host")).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol), data, record=("guest", "host"))
     part = run.results["host"]
     assert isinstance(part, NetworkPart)
     order = part.alignment.sort_training_first()
@@ -69,7 +69,7 @@ def test_secure_sum_reveals_only_the_sum() -> None:
     guest = hs.data.arrays(X[:40, :1], Y[:40], ids=ids)
     data = {"guest": hs.data.Columns({"guest": guest}), "host": hs.data.Columns(hosts)}
     frozen = SplitLearning(epochs=2, batch_size=32, embedding_dim=3, optimizer=SGD(1e-30), secure_sum=True)
-    run = hs.simulate(hs.Plan(frozen), data, record=("guest",)).raise_if_failed()
+    run = hs.simulate(hs.Plan(frozen), data, record=("guest",))
     sent = 0.0
     for name, table in hosts.items():
         part = run.results[name]

@@ -51,23 +51,21 @@ def write_model(path: Path, **changes: Any) -> Path:
 def test_warm_start_from_file_or_run_folder(tmp_path: Path) -> None:
     frozen = Plan(PLAN.protocol, Softmax(batch_size=8, optimizer=SGD(1e-30)))
     file = write_model(tmp_path / "start.safetensors")
-    run = hansa.simulate(frozen, iris(), inputs={"model": file}, folder=tmp_path / "first").raise_if_failed()
+    run = hansa.simulate(frozen, iris(), inputs={"model": file}, folder=tmp_path / "first")
     assert run.params is not None
     for name, value in MODEL.items():
         np.testing.assert_array_equal(run.params[name], value)
     folder = tmp_path / "first" / "model.safetensors"
-    second = hansa.simulate(frozen, iris(), inputs={"model": str(folder)}).raise_if_failed()
+    second = hansa.simulate(frozen, iris(), inputs={"model": str(folder)})
     assert run.params.equals(second.params)
-    layers = hansa.simulate(frozen, iris(), inputs={"layers": write_model(file, bias=None)}).raise_if_failed()
+    layers = hansa.simulate(frozen, iris(), inputs={"layers": write_model(file, bias=None)})
     assert layers.params is not None and np.abs(layers.params["bias"]).max() < 1e-20
     np.testing.assert_array_equal(layers.params["weight"], MODEL["weight"])
 
 
 def test_baselines_use_same_initial_model(tmp_path: Path) -> None:
     frozen = Plan(PLAN.protocol, Softmax(batch_size=8, optimizer=SGD(1e-30)))
-    run = hansa.simulate(
-        frozen, iris(), inputs={"model": write_model(tmp_path / "start")}, baselines=True
-    ).raise_if_failed()
+    run = hansa.simulate(frozen, iris(), inputs={"model": write_model(tmp_path / "start")}, baselines=True)
     for result in run.baselines.values():
         assert result["loss"] == pytest.approx(run.metrics["test_loss"], rel=1e-6)
 
@@ -90,7 +88,7 @@ def test_bfloat16_is_read_exactly(tmp_path: Path) -> None:
 def test_every_peer_starts_from_initial_model(tmp_path: Path) -> None:
     plan = Plan(DecentralizedSGD(rounds=1), Softmax(batch_size=8, optimizer=SGD(1e-30)))
     inputs = {"model": write_model(tmp_path / "start.safetensors")}
-    run = hansa.simulate(plan, iris(), inputs=inputs, record=("node-0",)).raise_if_failed()
+    run = hansa.simulate(plan, iris(), inputs=inputs, record=("node-0",))
     sent = [message.model.array for _, message in run.view("node-0").messages if isinstance(message, PeerModel)]
     assert len(sent) == 2 and all(set(MODEL["weight"].ravel()) <= set(model) for model in sent)
 

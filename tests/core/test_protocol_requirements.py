@@ -64,7 +64,7 @@ def test_bias_correcting_methods_warn_of_an_adaptive_optimizer_only(method):
 )
 def test_the_first_record_keeps_the_warnings_of_the_plan(protocol):
     with pytest.warns(UserWarning, match="keep_optimizer has no effect"):
-        run = hs.simulate(hs.Plan(protocol, Softmax(keep_optimizer=True)), DATA).raise_if_failed()
+        run = hs.simulate(hs.Plan(protocol, Softmax(keep_optimizer=True)), DATA)
     assert "settings: keep_optimizer has no effect" in run.history[0].note
 
 
@@ -114,9 +114,7 @@ def test_settings_that_would_fail_during_the_run_are_rejected_with_the_plan():
 def test_distillation_follows_a_schedule_over_rounds(protocol):
     def train(schedule):
         distillation = Distillation(epochs=1, optimizer=hs.SGD(0.5, schedule=schedule))
-        run = hs.simulate(
-            hs.Plan(replace(protocol, distillation=distillation), MLP(hidden=(4,))), DATA
-        ).raise_if_failed()
+        run = hs.simulate(hs.Plan(replace(protocol, distillation=distillation), MLP(hidden=(4,))), DATA)
         return (run.personal("a") if isinstance(protocol, FedMD) else run.params).flat
 
     constant = train(hs.SGD(0.5).schedule)
@@ -133,7 +131,7 @@ def test_cross_site_evaluation_estimates_statistics_that_stay_local():
         learner = make_torch(
             model=lambda: nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3)), epochs=40, buffers=buffers
         )
-        run = hs.simulate(hs.Plan(CrossSiteEvaluation(), learner), shifted).raise_if_failed()
+        run = hs.simulate(hs.Plan(CrossSiteEvaluation(), learner), shifted)
         return run.results["server"].metrics["loss"].array
 
     np.testing.assert_allclose(measure_loss("local"), measure_loss("average"), atol=0.1)

@@ -160,11 +160,11 @@ def test_memory_of_summary_statistics_in_tables(rows_per_party, budget):
     def partition(rows):
         return hs.data.arrays(rows, rows[:, 0] > 0, features=names).partition(hs.data.IID(), parties=50)
 
-    hs.simulate(plan, partition(x[:1000]), progress=False).raise_if_failed()  # imports
+    hs.simulate(plan, partition(x[:1000]), progress=False)  # imports
     data = partition(x)
     tracemalloc.start()
     try:
-        hs.simulate(plan, data, progress=False).raise_if_failed()
+        hs.simulate(plan, data, progress=False)
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -175,7 +175,7 @@ def test_memory_of_summary_statistics_in_tables(rows_per_party, budget):
 def test_mean_takes_one_key_exchange_and_one_round_trip_for_each_of_three_sums():
     data = hs.data.arrays([[float(age)] for age in range(40)], [0, 1] * 20, features=["age"])
     plan = hs.Plan(Analysis(query=Statistics(columns=("age",))), aggregation=hs.clip(1.0) | hs.secure_sum())
-    run = hs.simulate(plan, data.partition(hs.data.IID(), parties=4), progress=False).raise_if_failed()
+    run = hs.simulate(plan, data.partition(hs.data.IID(), parties=4), progress=False)
 
     messages = {name: traffic.messages for name, traffic in run.traffic.items() if name != "Progress"}
     assert messages == {"Question": 3 * 4, "SessionKey": 4, "SessionRoster": 4, "Masked": 3 * 4, "Excused": 2 * 4}

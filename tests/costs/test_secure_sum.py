@@ -24,7 +24,7 @@ def test_copies_of_an_update(bound, has_session, budget, weights, word_bytes, mo
 
     def run(rounds):
         plan = hs.Plan(hs.FedAvg(rounds=rounds, cohort=PARTIES, evaluation=QUIET), Resting(parameters), aggregation)
-        hs.simulate(plan, data, progress=False).raise_if_failed()
+        hs.simulate(plan, data, progress=False)
 
     check_budget(measure_per_unit(run, 1, 2).copied / (word_bytes * parameters * PARTIES), budget)
 
@@ -40,7 +40,7 @@ def test_copies_of_a_gradient_histogram():
             plan = hs.Plan(
                 hs.FederatedGBDT(rounds=rounds, reveal_histograms=True, evaluation=QUIET), trees, aggregation
             )
-            hs.simulate(plan, data, progress=False).raise_if_failed()
+            hs.simulate(plan, data, progress=False)
 
         return measure_per_unit(run, 1, 2).copied / (8 * 256 * 3 * 8)
 

@@ -57,7 +57,7 @@ def fill_log(monkeypatch):
 def simulate_clients(learner, aggregation, clients, **settings):
     evaluation = hs.Evaluation(every=0, parties=0)
     protocol = hs.FedAvg(rounds=clients // COHORT, cohort=COHORT, quorum=0.66, evaluation=evaluation)
-    hs.simulate(hs.Plan(protocol, learner, aggregation), DATA, progress=False, **settings).raise_if_failed()
+    hs.simulate(hs.Plan(protocol, learner, aggregation), DATA, progress=False, **settings)
 
 
 def measure_client(learner, aggregation, **settings):

@@ -16,9 +16,9 @@ DATA = regression((8, 9, 7, 10))
 
 def test_personalized_models_are_saved_and_seed_next_run() -> None:
     learner = LeastSquares()
-    global_run = hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=4), learner), DATA).raise_if_failed()
-    first = hs.simulate(hs.Plan(FineTune(), learner), DATA, inputs={"model": global_run}).raise_if_failed()
-    second = hs.simulate(hs.Plan(FineTune(), learner), DATA, inputs={"model": first}).raise_if_failed()
+    global_run = hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=4), learner), DATA)
+    first = hs.simulate(hs.Plan(FineTune(), learner), DATA, inputs={"model": global_run})
+    second = hs.simulate(hs.Plan(FineTune(), learner), DATA, inputs={"model": first})
     params = global_run.params
     assert params is not None
     expected = []

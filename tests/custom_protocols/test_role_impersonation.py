@@ -18,7 +18,7 @@ LEARNER = hs.learners.Linear(optimizer=hs.SGD(0.1))
 
 
 def honest_result() -> Array:
-    return laws.outcome(hs.simulate(hs.Plan(Usurped().honest(), LEARNER), DATA).raise_if_failed(), "server")
+    return laws.outcome(hs.simulate(hs.Plan(Usurped().honest(), LEARNER), DATA), "server")
 
 
 @pytest.mark.slow
@@ -30,7 +30,7 @@ def test_impersonation_is_ignored_over_network(tmp_path: Any) -> None:
 
 
 def test_impersonation_is_ignored_in_simulation() -> None:
-    run = hs.simulate(hs.Plan(Usurped(), LEARNER), DATA, record=("client-0", "client-2")).raise_if_failed()
+    run = hs.simulate(hs.Plan(Usurped(), LEARNER), DATA, record=("client-0", "client-2"))
     np.testing.assert_array_equal(laws.outcome(run, "server"), honest_result())
     for name in ("client-0", "client-2"):
         assert {sender for sender, _ in run.view(name).messages} == {"server"}

@@ -52,7 +52,7 @@ def make_plan(sites, learner=None, rounds=15, **preparation):
 
 
 def train(plan, **options):
-    return hs.simulate(plan, progress=False, **options).raise_if_failed()
+    return hs.simulate(plan, progress=False, **options)
 
 
 def score(model):

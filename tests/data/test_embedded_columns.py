@@ -276,6 +276,6 @@ def test_equal_texts_cause_the_warning_of_equal_rows_but_equal_file_names_do_not
     plan = make_plan('preparation.split_key = "auto"', source=source, embeddings=embeddings)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        hs.simulate(plan, progress=False).raise_if_failed()
+        hs.simulate(plan, progress=False)
 
     assert any("100% of the rows equal" in str(warning.message) for warning in caught) == warns

@@ -48,7 +48,7 @@ def test_queries_read_the_source(frame, how, options):
     data = partition(frame, how, **options)
 
     def ask(query):
-        return hs.simulate(hs.Plan(Analysis(query=query, min_rows=1)), data).raise_if_failed().results["server"]
+        return hs.simulate(hs.Plan(Analysis(query=query, min_rows=1)), data).results["server"]
 
     assert ask(Statistics(columns=("age",)))["mean"]["age"] == pytest.approx(frame.age.mean())
     assert ask(DataQuality(columns=("age",), low=(0,), high=(120,)))["missing"]["age"] == frame.age.isna().sum()

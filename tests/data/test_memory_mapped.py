@@ -142,7 +142,7 @@ def test_run_on_stored_partition_matches_run_on_source(tmp_path: Path, capsys: p
     output = capsys.readouterr().out
     assert "6 parties with 72 training rows" in output
     second.write_text(PLAN + output.partition("[data]\n")[2])
-    runs = [hs.simulate(plan, digest=True).raise_if_failed() for plan in (first, second)]
+    runs = [hs.simulate(plan, digest=True) for plan in (first, second)]
     assert runs[0].log.digest() == runs[1].log.digest()
     second.write_text(second.read_text() + 'partition = "iid"\n')
     with pytest.raises(ConfigError, match="already partitioned; remove partition"):

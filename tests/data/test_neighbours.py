@@ -133,7 +133,7 @@ def test_simulation_trains_and_evaluates_on_the_per_row_split():
     assert split_for_unit(split, "example") is split
     assert not set(split.central_test.rows) & set(split.shard(0).train.rows)
     fixed = hs.data.from_parties({"client-0": split.shard(0)})
-    runs = [hs.simulate(DP_SGD, each).raise_if_failed() for each in (data, fixed)]
+    runs = [hs.simulate(DP_SGD, each) for each in (data, fixed)]
     assert np.array_equal(runs[0].params.flat, runs[1].params.flat)
     assert runs[0].metrics["test_loss"] == runs[1].metrics["test_loss"]
 

@@ -114,7 +114,7 @@ def test_rehearsal_names_the_column():
     table = make_table("dose", 180).drop(columns="mrn")
     data = hs.data.load({site: table[index::3] for index, site in enumerate("abc")}, target="y")
     plan = hs.Plan(PLAN.protocol, Linear())
-    run = hs.simulate(plan, data.partition(hs.data.ByColumn("file"), test=0.0), progress=False).raise_if_failed()
+    run = hs.simulate(plan, data.partition(hs.data.ByColumn("file"), test=0.0), progress=False)
 
     (line,) = [line for line in run.rehearsal if "'planted'" in line]
     assert "1 person" in line

@@ -311,7 +311,7 @@ def test_message_loss_conserves_mass(
     faults = FaultPlan(drop=drop, delay=(0.0, late), duplicate=duplicate)
     speeds = Devices(named={name: Device(examples_per_second=3.0**index) for index, name in enumerate(PEERS)})
     plan = Plan(method(rounds=3, topology=topology, deadline=DEADLINE), TrainsOnce())
-    outcome = hs.simulate(plan, DATA, faults=faults, seed=seed, devices=speeds).raise_if_failed()
+    outcome = hs.simulate(plan, DATA, faults=faults, seed=seed, devices=speeds)
     np.testing.assert_allclose(total_mass(outcome) / len(PEERS), [*TRUE_MEAN, 1.0], rtol=0, atol=TOLERANCE)
 
 
@@ -392,7 +392,7 @@ def test_replicas_resynchronize_after_message_loss(since: float) -> None:
     protocol = choco(codec=hs.quantize(4), gamma=0.8, rounds=25, deadline=DEADLINE)
     data = regression([6] * len(PEERS), features=600, names=PEERS)
     plan = Plan(protocol, LeastSquares(hs.SGD(1e-3)))
-    outcome = hs.simulate(plan, data, faults=faults, record=("peer-2",)).raise_if_failed()
+    outcome = hs.simulate(plan, data, faults=faults, record=("peer-2",))
     assert not outcome.failures
     assert any("no model from" in report.note for report in outcome.history), "nothing was lost"
     sent = {name: state.sent for name, state in outcome.states.items() if isinstance(state, ChocoState) and state.sent}
@@ -421,9 +421,7 @@ def test_choco_matches_paper_recursion_with_lossy_codec() -> None:
 @pytest.mark.slow
 def test_choco_consensus_rate_follows_step_size() -> None:
     def consensus_error(**settings: Any) -> float:
-        outcome = hs.simulate(
-            Plan(choco(rounds=200, deadline=DEADLINE, **settings), TrainsOnce()), DATA
-        ).raise_if_failed()
+        outcome = hs.simulate(Plan(choco(rounds=200, deadline=DEADLINE, **settings), TrainsOnce()), DATA)
         return float(np.abs(models(outcome) - TRUE_MEAN).max())
 
     assert consensus_error(codec=hs.top_k(0.34), gamma=0.3) < 1e-6
@@ -455,7 +453,7 @@ def test_asynchronous_gossip_runs_over_network(tmp_path: Path) -> None:
     """The message order differs from a simulation, so only the learning progress is compared."""
     data, learner = regression((40, 40, 40), names=PEERS[:3]), hs.learners.Linear(optimizer=hs.SGD(0.1))
     actual = loopback.run(Plan(GoSGD(rounds=40, quorum=1.0), learner), data, tmp_path)
-    once = hs.simulate(Plan(GoSGD(rounds=1), learner), data).raise_if_failed().results
+    once = hs.simulate(Plan(GoSGD(rounds=1), learner), data).results
 
     def error(results: Mapping[str, Any]) -> float:
         return sum(

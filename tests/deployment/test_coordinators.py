@@ -97,7 +97,7 @@ def test_long_names_give_valid_and_distinct_coordinators():
 
 
 def test_only_a_standing_coordinator_gets_and_approves_a_bundle_with_just_the_driver(tmp_path, project):
-    simulated = hs.simulate(hs.Plan.load(project / "plan.toml"), TWO).raise_if_failed()
+    simulated = hs.simulate(hs.Plan.load(project / "plan.toml"), TWO)
 
     async def scenario():
         async with federation(tmp_path / "homes", TWO) as fed:  # the data nodes allow neither bundles nor imports

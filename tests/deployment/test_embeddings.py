@@ -15,7 +15,7 @@ from hansa.data.site.binding import Binding
 from hansa.deployment.guard import offers
 from hansa.deployment.machine.granting import _parse_binding
 from hansa.deployment.node import owner_socket
-from hansa.deployment.operations import load_checks
+from hansa.deployment.operations import load_process
 from hansa.deployment.outputs import own_comparison
 from hansa.deployment.wire import api, packets
 from hansa.deployment.worker import serve
@@ -153,7 +153,7 @@ def test_the_submitter_sees_the_progress_only_after_the_approval(tmp_path, monke
 
 def test_the_doctor_reads_a_bare_folder():
     pytest.importorskip("torch")
-    result = load_checks._load(bind_sites("/")["north"].plain(), is_node=True)
+    result = load_process._load(bind_sites("/")["north"].plain(), is_node=True)
     assert not result.failed, result.text
 
 

@@ -22,7 +22,7 @@ def test_state_survives_crashes_of_a_worker_and_a_node(tmp_path, monkeypatch, re
     plan = hs.Plan(hs.FedAvg(rounds=4, cohort=3, quorum=1.0), learner, hs.clip(5.0) | hs.secure_sum())
     names, trap = iris(3).names, tmp_path / "trap"
     options = {name: {"rows": 4 * (i + 1), "trap": "" if i else str(trap)} for i, name in enumerate(names)}
-    expected = hs.simulate(plan, hs.data.local(options, loader=programs.load_in_worker), workers=1).raise_if_failed()
+    expected = hs.simulate(plan, hs.data.local(options, loader=programs.load_in_worker), workers=1)
     trap.touch()
 
     def make_settings(name):

@@ -79,7 +79,7 @@ def test_typescript_node_trains_with_python_node(tmp_path: Path, monkeypatch: py
     if shutil.which("node") is None or not (FOLDER / "node_modules").is_dir():
         pytest.skip("needs Node.js 26, and `npm ci` in examples/typescript")
     data = iris(2)
-    simulated = hansa.simulate(parse(PLAN, {})[0], data).raise_if_failed()
+    simulated = hansa.simulate(parse(PLAN, {})[0], data)
     assert simulated.params is not None
     expected = simulated.params.flat
     shard = data.shard(1).train

@@ -32,4 +32,4 @@ def simulate(
     protocol: Distilling, aggregation: Any = None, data: Any = DATA, learner: Any = SMALL, **settings: Any
 ) -> hs.Run:
     plan = hs.Plan(protocol, learner, hs.mean() if aggregation is None else aggregation)
-    return hs.simulate(plan, data, progress=False, **settings).raise_if_failed()
+    return hs.simulate(plan, data, progress=False, **settings)

@@ -38,8 +38,8 @@ def test_simulation_distils_the_same_model_without_public_labels(tmp_path, file_
     federation = hs.data.load(labelled, target="sick").partition(hs.data.IID(), parties=3)
     plan = hs.Plan(OneShot(), hs.learners.Softmax())
 
-    expected = hs.simulate(plan, federation, public=f"{labelled}?target=sick").raise_if_failed()
-    actual = hs.simulate(plan, federation, public=unlabelled).raise_if_failed()
+    expected = hs.simulate(plan, federation, public=f"{labelled}?target=sick")
+    actual = hs.simulate(plan, federation, public=unlabelled)
 
     np.testing.assert_array_equal(actual.params.flat, expected.params.flat)
 

@@ -94,7 +94,7 @@ def simulate(plan, **options):
 
     # The simulator may answer for a whole cohort at once, without the programs that a node runs.
     with spy_on(MessageLog, "_write", note), mock.patch.object(Scheduler, "_run_cohort", return_value=False):
-        run = hs.simulate(f"{plan.name}.toml", emulate_secure_sums=False, progress=False, **options).raise_if_failed()
+        run = hs.simulate(f"{plan.name}.toml", emulate_secure_sums=False, progress=False, **options)
 
     assert len(logged) == sum(count for count, _ in run.log.counts.values())
     leaving = [(sender, sent) for sender, sent in logged if sent.receiver != "owner"]

@@ -38,7 +38,7 @@ def test_warning_is_the_same_everywhere(tmp_path, monkeypatch, capfd):
     assert warning in flatten(printed)
     assert max(map(len, printed[printed.index("The hub's operator") :].splitlines())) <= 80
 
-    hs.simulate(plan, folder="run", progress=False).raise_if_failed()
+    hs.simulate(plan, folder="run", progress=False)
     card = model_card(hs.read_run("run"))
     assert warning.replace("hub's", "server's") in card
     assert "holds each column's histogram" in card and "no party sees a single update" not in card

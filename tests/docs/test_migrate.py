@@ -17,4 +17,4 @@ PAGE = (Path(__file__).parents[2] / "docs" / "train" / "migrate.md").read_text(e
 
 def test_toml_plan_learns() -> None:
     (text,) = re.findall(r'^```toml title="fedml.toml"\n(.*?)^```$', PAGE, re.MULTILINE | re.DOTALL)
-    assert hs.simulate(parse(text, {})[0]).raise_if_failed().metrics["test_accuracy"] > 0.85
+    assert hs.simulate(parse(text, {})[0]).metrics["test_accuracy"] > 0.85

@@ -116,7 +116,7 @@ def test_plan_of_queries_needs_no_learner():
         fed.log(length=fed.query("length")["mean"][LENGTH])
 
     plan = hs.Plan(hs.Driven(main=main, queries={"length": Statistics(columns=(LENGTH,))}))
-    run = hs.simulate(plan, iris()).raise_if_failed()
+    run = hs.simulate(plan, iris())
 
     assert run.params is None
     assert run.metrics["length"] == pytest.approx(5.8433, abs=1e-4)

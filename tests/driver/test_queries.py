@@ -104,7 +104,7 @@ def test_queries_and_training_share_the_plans_cohort(tmp_path):
     study = {"data": data, "cohort": {"dosed": "dose > 3"}, "variables": {"decades": "age / 10"}, "target": "sick"}
     query = Statistics(("decades",))
 
-    run = hs.simulate(replace(make_plan({"ages": query}), **study, features=["dose", "city"])).raise_if_failed()
+    run = hs.simulate(replace(make_plan({"ages": query}), **study, features=["dose", "city"]))
 
     asked_alone = hs.simulate(hs.Plan(Analysis(query=query), aggregation=SECURE, **study)).results["server"]
     assert str(run.states["server"].answers["ages"]) == str(asked_alone)
@@ -145,7 +145,7 @@ def test_simulation_does_not_resume_on_other_cells(tmp_path):
         table = hs.data.load(write_table(tmp_path / f"{seed}.csv", seed), target="sick", missing="mean")
         return table.partition(hs.data.IID(), parties=3)
 
-    hs.simulate(make_plan(), load(0), folder=tmp_path / "run").raise_if_failed()
+    hs.simulate(make_plan(), load(0), folder=tmp_path / "run")
     with pytest.raises(hs.errors.ResumeError, match="different data"):
         hs.simulate(make_plan(), load(1), folder=tmp_path / "run", resume=True)
 

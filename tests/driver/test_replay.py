@@ -57,7 +57,7 @@ def interrupt(workflow, folder, **settings):
 @pytest.mark.parametrize("checkpoints", [False, True])
 @pytest.mark.slow
 def test_resumed_driver_gives_the_undisturbed_run(checkpoints, tmp_path):
-    expected = hs.simulate(Workflow().make_plan(), iris()).raise_if_failed()
+    expected = hs.simulate(Workflow().make_plan(), iris())
     workflow = Workflow(checkpoints, fails_at=3)
     _, resume = interrupt(workflow, tmp_path)
     run = resume().raise_if_failed()

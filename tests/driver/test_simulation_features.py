@@ -23,7 +23,7 @@ def make_plan(learner=LEARNER, rounds=3, main=small_driver.REFERENCE, **settings
 
 
 def simulate(plan, **options):
-    return hs.simulate(plan, DATA, progress=False, **options).raise_if_failed()
+    return hs.simulate(plan, DATA, progress=False, **options)
 
 
 def assert_same_model(actual, expected):
@@ -73,8 +73,8 @@ def test_local_tensors_give_the_personalized_models_of_fedavg(settings, tmp_path
     data = hs.data.load(f"csv:{tmp_path}/rows2.csv?target=y&drop=site").partition(hs.data.IID(), parties=4)
     new_rows = tmp_path / "new.csv"
 
-    expected = hs.simulate(hs.Plan(FEDAVG, learner), data).raise_if_failed()
-    run = hs.simulate(make_plan(learner), data, folder=tmp_path / "run").raise_if_failed()
+    expected = hs.simulate(hs.Plan(FEDAVG, learner), data)
+    run = hs.simulate(make_plan(learner), data, folder=tmp_path / "run")
 
     for party in data.names:
         # A driver's final model includes the frozen tensors, which FedAvg's state leaves to the learner.

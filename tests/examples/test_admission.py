@@ -46,4 +46,4 @@ def test_starter_is_admitted(options, tmp_path):
     run_python(tmp_path, "-m", "hansa", "init", *options.split())
     plan = hs.Plan.load(tmp_path / "plan.toml")
 
-    assert not check_admission(plan, tmp_path / "homes", hs.simulate(plan).raise_if_failed().rehearsal)
+    assert not check_admission(plan, tmp_path / "homes", hs.simulate(plan).rehearsal)

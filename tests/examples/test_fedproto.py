@@ -67,7 +67,7 @@ def test_equals_plain_pytorch(name: str) -> None:
     data = split(parties=4)
     learner = hs.learners.Torch(model=digits, optimizer=hs.SGD(LEARNING_RATE), batch_size=1000)
     plan = hs.Plan(FedProto(rounds=3, cohort=4, lam=5.0), learner, hs.clip(1.0) | getattr(hs, name)())
-    run = hs.simulate(plan, data).raise_if_failed()
+    run = hs.simulate(plan, data)
 
     models, prototypes = train_in_plain_pytorch(data, run.params, rounds=3, lam=5.0)
     server: Any = run.states["server"]
@@ -88,7 +88,7 @@ def test_equals_plain_pytorch(name: str) -> None:
 
 def test_sends_only_prototypes_and_counts() -> None:
     plan = hs.Plan(FedProto(rounds=2, cohort=3), LEARNER, hs.mean())
-    run = hs.simulate(plan, split(parties=3), record=("server",)).raise_if_failed()
+    run = hs.simulate(plan, split(parties=3), record=("server",))
 
     messages = [message for _, message in run.view("server").messages]
     kinds = {type(message).__name__ for message in messages}
@@ -108,7 +108,7 @@ def test_workers_and_resuming_do_not_change_the_result() -> None:
     plan = hs.Plan(FedProto(rounds=3, cohort=3), LEARNER, hs.clip(1.0) | hs.secure_sum())
     run = laws.resumes_identically(plan, data)
 
-    parallel = hs.simulate(plan, data, workers=2).raise_if_failed()
+    parallel = hs.simulate(plan, data, workers=2)
     assert parallel.metrics == run.metrics
 
 
@@ -116,7 +116,7 @@ def test_workers_and_resuming_do_not_change_the_result() -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_beats_local_training_with_the_same_number_of_epochs(seed: int) -> None:
     data = split(parties=10, seed=seed)
-    run = hs.simulate(hs.Plan(FedProto(rounds=15, cohort=10), LEARNER), data, seed=seed).raise_if_failed()
+    run = hs.simulate(hs.Plan(FedProto(rounds=15, cohort=10), LEARNER), data, seed=seed)
     assert run.params is not None
 
     alone = []

@@ -15,7 +15,7 @@ def test_personalization_improves_the_global_model(real_data):
     plan = hs.Plan.load(HERE / "plan.toml")
     plan = replace(plan, protocol=replace(plan.protocol, rounds=10))
 
-    run = hs.simulate(plan, writers, baselines=True, baseline_parties=20).raise_if_failed()
+    run = hs.simulate(plan, writers, baselines=True, baseline_parties=20)
 
     accuracy = run.gains["accuracy"]
     assert accuracy.models == ["local", "federated", "personalized", "pooled"]

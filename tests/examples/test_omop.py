@@ -44,7 +44,7 @@ def derive_cohort(folder):
 def test_study_equals_the_pooled_regression(cohort):
     from statsmodels.formula.api import logit
 
-    answer = hs.simulate(hs.Plan.load("study.toml")).raise_if_failed().results["server"]
+    answer = hs.simulate(hs.Plan.load("study.toml")).results["server"]
 
     expected = logit("kidney_disease ~ age + hba1c + metformin", cohort).fit(disp=False)
     assert list(answer.tables["model"]["coefficient"].values()) == pytest.approx(list(expected.params), rel=1e-5)

@@ -42,7 +42,7 @@ def test_update_omits_the_users_vector_and_reveals_the_rated_films():
     protocol = factorization.PrivateFactors(rounds=1, cohort=4)
     plan = hs.Plan(protocol, factorization.Factorization(FILMS, factors=2), hs.mean("uniform"))
 
-    run = hs.simulate(plan, data, seed=0, record=("server",)).raise_if_failed()
+    run = hs.simulate(plan, data, seed=0, record=("server",))
 
     updates = {name: message for name, message in run.view("server").messages if isinstance(message, Contribution)}
     assert sorted(updates) == sorted(data.names)

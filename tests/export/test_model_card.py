@@ -34,7 +34,7 @@ parties = 2
 def test_card_contains_run_metadata(tmp_path: Path) -> None:
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=3)
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=3), hs.learners.Softmax(), hs.clip(1.0) | hs.secure_sum(), name=NAME)
-    run = hs.simulate(plan, data, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(plan, data, folder=tmp_path / "run")
     card = model_card(hs.read_run(tmp_path / "run"), license="CC-BY-4.0")
     digest = hashlib.sha256((tmp_path / "run" / "model.safetensors").read_bytes()).hexdigest()
     assert run.plan.digest in card and digest in card and "among 3 sites" in card and "CC-BY-4.0" in card
@@ -47,7 +47,7 @@ def test_card_has_no_local_paths_or_links(tmp_path: Path) -> None:
     (tmp_path / "ada").mkdir()
     (tmp_path / "ada" / "table.csv").write_text("age,ill\n" + "1,0\n2,1\n" * 10)
     plan = hs.plan.parse(SOURCED.format(folder=tmp_path / "ada"), {}, "", tmp_path)[0]
-    hs.simulate(plan, folder=tmp_path / "run", progress=False).raise_if_failed()
+    hs.simulate(plan, folder=tmp_path / "run", progress=False)
     card = model_card(hs.read_run(tmp_path / "run"))
     assert "csv:table.csv?target=ill" in card and "/ada" not in card
     assert not re.search(r"www\.|(?<!\\)[&~@$]", card)
@@ -59,7 +59,7 @@ def test_card_omits_party_names_under_client_level_dp(tmp_path: Path) -> None:
         plan = hs.Plan(
             hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax(), hs.clip(1.0) | hs.mean("uniform"), privacy=privacy
         )
-        hs.simulate(plan, data, folder=tmp_path / "run", replace=True).raise_if_failed()
+        hs.simulate(plan, data, folder=tmp_path / "run", replace=True)
         assert bool(re.search(r"client-\d", model_card(hs.read_run(tmp_path / "run")))) == named
 
 

@@ -91,7 +91,7 @@ def test_graph_includes_feature_scaling(
     (tmp_path / "table.csv").write_text(text)
     data = hs.data.load(f"csv:{tmp_path / 'table.csv'}?target=ill&standardize={scale}")
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=2), hs.learners.Softmax(dtype=dtype))
-    hs.simulate(plan, data.partition(hs.data.IID(), parties=2), folder=tmp_path / "run").raise_if_failed()
+    hs.simulate(plan, data.partition(hs.data.IID(), parties=2), folder=tmp_path / "run")
     run = hs.read_run(tmp_path / "run")
     if party:  # there is no global scaling
         with pytest.raises(DataError, match="these rows belong to: client-0, client-1"):
@@ -140,7 +140,7 @@ def test_model_with_local_heads_is_rejected(tmp_path: Path) -> None:
     """With FedPer the heads stay local, so the global model's head is untrained."""
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=2)
     plan = hs.Plan(hs.horizontal.FedPer(rounds=1, cohort=2), hs.learners.MLP(hidden=(4,)))
-    hs.simulate(plan, data, folder=tmp_path / "run").raise_if_failed()
+    hs.simulate(plan, data, folder=tmp_path / "run")
     run = hs.read_run(tmp_path / "run")
     for use in (lambda: export(run, tmp_path / "model.onnx"), lambda: run.predict(tmp_path / "table.csv")):
         with pytest.raises(ConfigError, match=r"layers.1.bias, layers.1.weight stay with the sites"):

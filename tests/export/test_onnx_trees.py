@@ -141,7 +141,7 @@ def train(folder, learner=None, protocol=None, source=None, plan=None, **table_o
         **(plan or {}),
     }
     (folder / "plan.toml").write_text(to_toml(tables))
-    return hs.simulate(folder / "plan.toml").raise_if_failed().artifact()
+    return hs.simulate(folder / "plan.toml").artifact()
 
 
 def encode(table, name):

@@ -87,7 +87,7 @@ def test_every_route_predicts_alike(source, learner_name, tmp_path: Path):
         if learner_name == "trees"
         else hs.FedAvg(rounds=2, cohort=2)
     )
-    run = hs.simulate(hs.Plan(protocol, make_learner()), data, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol, make_learner()), data, folder=tmp_path / "run")
     saved = hs.read_run(run.folder)
     artifact = saved.artifact(party=party)
 

@@ -245,7 +245,7 @@ def train_in_python(fed, file, plan, data):
 def test_without_noise_chromium_python_and_the_simulator_train_the_same_model(tmp_path, fed, open_tab):
     pytest.importorskip("torch")
     file, plan, data = write_plan(tmp_path, EXACT_PLAN)
-    simulated = hs.simulate(plan, data).raise_if_failed()
+    simulated = hs.simulate(plan, data)
 
     for deployed in (train_in_chromium(fed, open_tab, file, plan, data), train_in_python(fed, file, plan, data)):
         np.testing.assert_allclose(deployed.params.flat, simulated.params.flat, rtol=0, atol=2e-6)
@@ -309,7 +309,7 @@ def test_a_private_run_completes_while_tabs_close_and_go_offline(tmp_path, fed, 
         assert process.poll() is None, "the virtual devices have stopped"
         deployed = load_result(fed, run)
 
-    simulated = hs.simulate(plan, data).raise_if_failed()
+    simulated = hs.simulate(plan, data)
     assert 7.9 < deployed.metrics["epsilon"] == simulated.metrics["epsilon"] <= 8
 
     accepted = [list_accepted_rounds(tab) for tab in tabs[1:]]
@@ -372,7 +372,7 @@ def train_one_round(fed, open_tab, file, plan, data, **options):
         tab = open_tab(describe_device(fed, plan, data, index, shuffleKeys=keys, **options))
         assert report_from(tab)["run"] == run
 
-    simulated = hs.simulate(plan, progress=False, workers=1).raise_if_failed().params
+    simulated = hs.simulate(plan, progress=False, workers=1).params
     initial = plan.learner.init(Key.root(plan.seed).child("server/init"), data.example)
     size = initial.layout.trained
     expected = simulated.flat[:size] - initial.flat[:size]

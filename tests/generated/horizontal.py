@@ -26,7 +26,7 @@ def train(plan, table, folder, target="event", features=FEATURES, **options):
     if not isinstance(plan.protocol, hs.FederatedGBDT):
         options = {"missing": "mean", "standardize": "global"} | options
     data = table.load_parties(folder, [*features, target], target=target, **{"missing": "keep"} | options)
-    hs.simulate(plan, data, folder=folder / "run").raise_if_failed()
+    hs.simulate(plan, data, folder=folder / "run")
     return hs.read_run(folder / "run")
 
 

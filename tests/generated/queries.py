@@ -41,7 +41,7 @@ def query(name, columns, oracle, target="event", **settings):
             def ask(query):
                 protocol = analytics.Analysis(query=query, min_rows=1)
                 plan = hs.Plan(protocol, aggregation=hs.clip(1.0) | hs.secure_sum())
-                return Answer(hs.simulate(plan, data).raise_if_failed().results["server"])
+                return Answer(hs.simulate(plan, data).results["server"])
 
             return read(table, ask)
 

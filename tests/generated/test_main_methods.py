@@ -18,7 +18,7 @@ ONE_STEP = LeastSquares(hs.SGD(RATE), batch_size=max(SIZES), epochs=1)
 
 def train(protocol, data, learner=ONE_STEP, **settings):
     """Return the run under the plain mean, because the comparisons are finer than a secure sum's rounding."""
-    return hs.simulate(hs.Plan(protocol, learner, hs.mean()), data, progress=False, **settings).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol, learner, hs.mean()), data, progress=False, **settings)
 
 
 def fit_pooled(data):

@@ -128,7 +128,7 @@ def test_weight_acts_like_repeated_rows(protocol, learner, tmp_path):
     plan = hs.Plan(shorten("protocols", protocol), shorten("learners", learner))
     public = f"csv:{write_table(tmp_path / 'public.csv', make_columns(16, 1))}?target=y&drop=site"
     options = {"public": public} if supports_option(plan.protocol, "public") else {}
-    weighted, repeated = (hs.simulate(plan, make_parties(repeats), **options).raise_if_failed() for repeats in (0, 1))
+    weighted, repeated = (hs.simulate(plan, make_parties(repeats), **options) for repeats in (0, 1))
     if weighted.params is not None and learner != "boosted_trees":
         np.testing.assert_allclose(weighted.params.flat, repeated.params.flat, atol=1e-4)
     quality = [name for name in repeated.metrics if name.endswith(("loss", "accuracy", "mse"))]
@@ -144,7 +144,7 @@ def test_weight_acts_like_repeated_rows(protocol, learner, tmp_path):
 )
 def test_minibatch_of_weight_zero_is_skipped(name):
     plan = hs.Plan(build("protocols", name, batch_size=1, rounds=1), build("learners", "mlp"))
-    assert not hs.simulate(plan, make_parties(False)).raise_if_failed().failures
+    assert not hs.simulate(plan, make_parties(False)).failures
 
 
 def test_protocol_that_cannot_apply_weights_rejects_them():
@@ -236,7 +236,7 @@ def test_weights_of_a_host_are_rejected(table):
 def test_options_of_the_data_table_reach_every_role(table):
     roles = {"guest": f"csv:{table}?target=y&ids=id", "host": f"csv:{table}?ids=id"}
     plan = hs.Plan(hs.vertical.PSI(), data=DataSpec(roles=roles, options={"missing": "drop"}))
-    assert hs.simulate(plan).raise_if_failed().results["guest"].common == 62
+    assert hs.simulate(plan).results["guest"].common == 62
 
 
 @pytest.mark.slow
@@ -312,7 +312,7 @@ def test_label_prior_of_a_single_logit_is_the_log_odds():
 def test_fedgkt_does_not_predict_from_raw_rows(table, tmp_path):
     data = hs.data.load(f"csv:{table}?target=y&drop=gap,time&party=site&ids=id")
     plan = hs.Plan(build("protocols", "fedgkt", rounds=1), build("learners", "mlp"))
-    run = hs.simulate(plan, data, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(plan, data, folder=tmp_path / "run")
     for source in (run, read_run(run.folder)):
         with pytest.raises(ConfigError, match="FedGKT takes the features"):
             source.predict(table)

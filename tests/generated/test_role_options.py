@@ -211,7 +211,7 @@ def test_automatic_gaps_give_the_predictions_of_the_explicit_setting(tmp_path, m
         def run(protocol, options, **inputs):
             names = {name: f"run:{name}" for name in inputs}
             plan = write_plan(tmp_path, protocol, options, options, True, inputs=names)
-            return hs.simulate(plan, inputs=inputs, progress=False).raise_if_failed()
+            return hs.simulate(plan, inputs=inputs, progress=False)
 
         selection = run({"name": "feature_selection", "security_level": "toy", "woe_encode": woe_encode}, options)
         model = run({"name": "mpc_regression", "epochs": 3}, options, columns=selection)

@@ -283,9 +283,7 @@ def test_query(folder, get_source, option, column):
         assert option not in ("missing", "standardize", "ids", "encode")
         assert not examine(stated, Binding(source, options=stated.data.options))
     else:
-        first, second = (
-            hs.simulate(plan, progress=False).raise_if_failed().results["server"] for plan in (stated, bound)
-        )
+        first, second = (hs.simulate(plan, progress=False).results["server"] for plan in (stated, bound))
         np.testing.assert_allclose(first.values, second.values)
 
 

@@ -122,7 +122,7 @@ def simulate(folder: Path, options: dict[str, str]) -> hs.Run:
     with warnings.catch_warnings():
         # The wards and outcomes are drawn, so a site may share none with the others.
         warnings.filterwarnings("ignore", "site.*(column 'ward' holds|codes the outcome)|.*such codes stop a run")
-        return hs.simulate(make_plan(), parties, folder=folder / "simulated").raise_if_failed()
+        return hs.simulate(make_plan(), parties, folder=folder / "simulated")
 
 
 def normalize(names: list[str]) -> list[str]:

@@ -27,7 +27,7 @@ def load_roles(table, folder, target=None, guest=("z",), host=("x",), missing=No
 
 
 def simulate(protocol, data, folder):
-    return hs.simulate(hs.Plan(protocol), data, folder=folder / "run").raise_if_failed()
+    return hs.simulate(hs.Plan(protocol), data, folder=folder / "run")
 
 
 def read_result(folder, party):
@@ -37,7 +37,7 @@ def read_result(folder, party):
 def predict_jointly(model, data, protocol=vertical.JointPrediction):
     """Return the predictions in the order of the guest's rows."""
     plan = hs.Plan(protocol(), inputs={"model": "run:model"})
-    result = hs.simulate(plan, data, inputs={"model": model}).raise_if_failed().results["guest"]
+    result = hs.simulate(plan, data, inputs={"model": model}).results["guest"]
     return result.values.array[np.argsort(result.rows.array)]
 
 

@@ -40,7 +40,7 @@ def test_the_default_trains_on_the_device():
 
     torch.backends.cudnn.allow_tf32 = True  # the fixture backend restores it
     with expect_work():
-        run = hs.simulate(hs.Plan(FEDAVG, Torch(model=with_group_norm)), data).raise_if_failed()
+        run = hs.simulate(hs.Plan(FEDAVG, Torch(model=with_group_norm)), data)
     np.testing.assert_allclose(summarize(run), expected, atol=2e-3)
 
 

@@ -47,7 +47,7 @@ def simulate(protocol, learner, data=None, *, aggregation=None, privacy=None, **
     data = data or hs.data.arrays(X, Y).partition(hs.data.IID(), parties=2)
     parts = {"aggregation": aggregation, "privacy": privacy}
     plan = hs.Plan(protocol, learner, **{name: part for name, part in parts.items() if part is not None})
-    return hs.simulate(plan, data, workers=1, progress=False, **settings).raise_if_failed()
+    return hs.simulate(plan, data, workers=1, progress=False, **settings)
 
 
 def summarize(run):

@@ -37,7 +37,7 @@ def loss(params: Params | None) -> float:
 def test_best_model_comes_from_best_round(name: str, tmp_path: Path) -> None:
     rule = hs.EarlyStopping(metric="test_loss", patience=9)
     plan = hs.Plan(PROTOCOLS[name](stop=rule), UNSTABLE)
-    run = hs.simulate(plan, DATA, seed=1, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(plan, DATA, seed=1, folder=tmp_path / "run")
     curve = run.curve("test_loss")
     round, best = min(curve, key=lambda point: point[1])
     assert 0 < round < curve[-1][0], "the last model must not be the best, or nothing is tested"
@@ -48,12 +48,12 @@ def test_best_model_comes_from_best_round(name: str, tmp_path: Path) -> None:
     assert run.model(best=True)["weight"].shape == (2, 4)
     assert f"best model: round {round};" in run.summary()
     # The best model is checkpointed, so it survives a server restart after every save.
-    restarted = hs.simulate(plan, DATA, seed=1, amnesia=True).raise_if_failed()
+    restarted = hs.simulate(plan, DATA, seed=1, amnesia=True)
     assert run.best is not None and run.best.equals(restarted.best)
 
 
 def test_default_metric_is_accuracy_or_loss(tmp_path: Path) -> None:
-    run = hs.simulate(hs.Plan(PROTOCOLS["fedavg"](), STABLE), DATA, seed=1, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(hs.Plan(PROTOCOLS["fedavg"](), STABLE), DATA, seed=1, folder=tmp_path / "run")
     best = max(value for _, value in run.curve("test_accuracy"))
     assert run.best is not None and STABLE.evaluate(run.best, DATA.central_test)["accuracy"] == best
     numbers = hs.data.arrays(X, X @ [1.0, 2.0, 0.0, 0.0]).partition(hs.data.IID(), parties=4)
@@ -65,7 +65,7 @@ def test_default_metric_is_accuracy_or_loss(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("evaluation", [hs.Evaluation(every=0, parties=0), hs.Evaluation(keep_best=False)])
 def test_no_best_model_without_evaluation(evaluation: hs.Evaluation) -> None:
-    run = hs.simulate(hs.Plan(PROTOCOLS["fedavg"](evaluation=evaluation), UNSTABLE), DATA, seed=1).raise_if_failed()
+    run = hs.simulate(hs.Plan(PROTOCOLS["fedavg"](evaluation=evaluation), UNSTABLE), DATA, seed=1)
     assert run.best is None
     with pytest.raises(RunError, match="evaluated no model"):
         run.model(best=True)
@@ -109,7 +109,7 @@ def test_metric_of_unknown_direction_requires_mode() -> None:
 
     def run(learner: Any, **mode: Any) -> hs.Run:
         stop = hs.EarlyStopping("test_width", target=-1.0, **mode)
-        return hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=4, stop=stop), learner), DATA).raise_if_failed()
+        return hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=4, stop=stop), learner), DATA)
 
     with pytest.raises(ConfigError, match="Set mode to 'max' or 'min'"):
         run(hs.learners.Softmax(metrics=(width,)))
@@ -126,7 +126,7 @@ def test_unscaled_feature_triggers_warning() -> None:
     for standardize, warning in (("none", "data: column 'chol' has large values"), ("party", "")):
         table = hs.data.arrays(x, x[:, 0] > 0, features=["age", "chol"], standardize=standardize)
         plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax())
-        note = hs.simulate(plan, table.partition(hs.data.IID(), parties=2)).raise_if_failed().history[0].note
+        note = hs.simulate(plan, table.partition(hs.data.IID(), parties=2)).history[0].note
         assert note.startswith(warning) and bool(note) == bool(warning)
 
 
@@ -136,13 +136,13 @@ def test_feature_that_the_model_scales_triggers_no_warning(tmp_path) -> None:
     data = hs.plan.DataSpec(f"csv:{tmp_path}/*.csv")
     plan = hs.Plan(hs.FedAvg(rounds=1), hs.learners.Softmax(), data=data, target="ill")
 
-    assert "large values" not in hs.simulate(plan).raise_if_failed().history[0].note
+    assert "large values" not in hs.simulate(plan).history[0].note
 
 
 def test_run_without_test_rows_reports_it() -> None:
     with pytest.raises(ConfigError, match="no test rows"):
         hs.simulate(hs.Plan(PROTOCOLS["fedavg"](stop=hs.EarlyStopping(patience=2)), STABLE), NO_TEST_DATA)
-    run = hs.simulate(hs.Plan(PROTOCOLS["fedavg"](), STABLE), NO_TEST_DATA).raise_if_failed()
+    run = hs.simulate(hs.Plan(PROTOCOLS["fedavg"](), STABLE), NO_TEST_DATA)
     assert "nothing was measured" in run.history[-1].note
     assert "there are no test rows" in run.summary()
     assert run.best is None

@@ -25,7 +25,7 @@ PLAN = hs.Plan(CrossSiteEvaluation(deadline=20.0), LEARNER)
 
 
 def test_table_matches_direct_training_and_evaluation() -> None:
-    run = hs.simulate(PLAN, DATA).raise_if_failed()
+    run = hs.simulate(PLAN, DATA)
     table = run.results["server"]
     assert table.models == table.parties == [*DATA.names]
     root = Key.root(0)
@@ -43,7 +43,7 @@ def test_table_matches_direct_training_and_evaluation() -> None:
 
 
 def test_earlier_global_model_is_evaluated_too() -> None:
-    first = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=3), LEARNER), DATA).raise_if_failed()
+    first = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=3), LEARNER), DATA)
     assert first.params is not None
     run = hs.simulate(hs.Plan(PLAN.protocol, LEARNER, inputs={"model": "run:first"}), DATA, inputs={"model": first})
     table = run.raise_if_failed().results["server"]
@@ -65,7 +65,7 @@ def test_models_are_anonymous_and_dropouts_count_against_quorum() -> None:
     faults = FaultPlan(partitions=(NetworkPartition((DATA.names[0],), 0.0, math.inf),))
     assert isinstance(try_simulate(PLAN, DATA, faults=faults).error, QuorumNotReached)
     lenient = hs.Plan(CrossSiteEvaluation(deadline=20.0, quorum=0.6), LEARNER)
-    table = hs.simulate(lenient, DATA, faults=faults).raise_if_failed().results["server"]
+    table = hs.simulate(lenient, DATA, faults=faults).results["server"]
     assert table.parties == table.models == [*DATA.names[1:]]
 
 
@@ -75,6 +75,6 @@ def test_without_local_models_it_repeats_a_runs_final_evaluation():
     trained = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), learner), data)
 
     plan = hs.Plan(hs.CrossSiteEvaluation(local_models=False), learner)
-    run = hs.simulate(plan, data, inputs={"model": trained}).raise_if_failed()
+    run = hs.simulate(plan, data, inputs={"model": trained})
     assert run.metrics == {name: value for name, value in trained.metrics.items() if name.startswith("party_")}
     assert run.results["server"].models == ["common"]

@@ -37,8 +37,8 @@ class FineTunedFedAvg(Protocol):
 
 def test_metrics_come_from_fine_tuned_model() -> None:
     learner, fedavg = Softmax(batch_size=8, optimizer=SGD(0.05)), FedAvg(rounds=2, cohort=4)
-    plain = hansa.simulate(Plan(fedavg, learner, hansa.mean()), iris()).raise_if_failed()
-    tuned = hansa.simulate(Plan(FineTunedFedAvg(fedavg, 5), learner), iris()).raise_if_failed()
+    plain = hansa.simulate(Plan(fedavg, learner, hansa.mean()), iris())
+    tuned = hansa.simulate(Plan(FineTunedFedAvg(fedavg, 5), learner), iris())
     assert plain.params is not None and tuned.params is not None
     np.testing.assert_array_equal(plain.params.flat, tuned.params.flat)
     for index, name in enumerate(iris().names):

@@ -47,7 +47,7 @@ def plan(protocol: Any) -> hs.Plan:
     ids=["each round", "never trained", "fedbn", "scaffold", "gossip"],
 )
 def test_clients_evaluate_with_local_statistics_and_never_send_them(protocol: Any, kind: Any, of: str) -> None:
-    run = hs.simulate(replace(plan(protocol), aggregation=hs.mean()), DATA, seed=1, record=[of]).raise_if_failed()
+    run = hs.simulate(replace(plan(protocol), aggregation=hs.mean()), DATA, seed=1, record=[of])
     assert min(scores["accuracy"] for scores in run.history[-1].parties.values()) > 0.85
     sent = [message for _, message in run.view(of).messages if isinstance(message, kind)]
     vectors = [message.model if kind is PeerModel else message.delta for message in sent]
@@ -56,7 +56,7 @@ def test_clients_evaluate_with_local_statistics_and_never_send_them(protocol: An
 
 def test_new_client_estimates_its_local_statistics() -> None:
     learner = replace(NORM, epochs=1, buffers="average")
-    run = hs.simulate(hs.Plan(hs.FedBN(rounds=1, cohort=1), learner), DATA, seed=1).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.FedBN(rounds=1, cohort=1), learner), DATA, seed=1)
     new_clients = [scores["accuracy"] for name, scores in run.history[-1].parties.items() if name not in run.states]
     assert len(new_clients) == 2 and min(new_clients) > 0.85
 
@@ -75,16 +75,16 @@ def test_new_client_estimates_its_local_statistics() -> None:
 def test_local_statistics_need_no_clipping_and_get_no_noise(kind: Any, end: Any) -> None:
     averaged = replace(NORM, buffers="average")
     learner = averaged if kind is hs.FedBN else NORM
-    run = hs.simulate(hs.Plan(kind(rounds=1, cohort=3), learner, end), DATA, seed=1).raise_if_failed()
+    run = hs.simulate(hs.Plan(kind(rounds=1, cohort=3), learner, end), DATA, seed=1)
     assert run.params is not None
     assert run.params.flat[-2 * CLASSES :].tolist() == [0.0] * CLASSES + [1.0] * CLASSES
     assert min(scores["accuracy"] for scores in run.history[-1].parties.values()) > 0.75
     with pytest.raises(HansaError, match="does not bound the model's running statistics"):
-        hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), averaged, end), DATA).raise_if_failed()
+        hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=3), averaged, end), DATA)
 
 
 def test_central_evaluation_is_skipped_with_note() -> None:
-    run = hs.simulate(plan(hs.FedAvg(rounds=1, cohort=3)), DATA).raise_if_failed()
+    run = hs.simulate(plan(hs.FedAvg(rounds=1, cohort=3)), DATA)
     assert "running statistics stay with the sites" in run.history[0].note
     assert "test_accuracy" not in run.metrics
 
@@ -118,4 +118,4 @@ def test_local_statistics_belong_to_the_global_model() -> None:
 def test_global_model_without_statistics_is_not_a_baseline() -> None:
     evaluation = hs.Evaluation(compare=hs.horizontal.PersonalizationBaselines(("global",)))
     with pytest.raises(ConfigError, match="no complete global model"):
-        hs.simulate(plan(hs.FedAvg(rounds=1, cohort=3, evaluation=evaluation)), DATA).raise_if_failed()
+        hs.simulate(plan(hs.FedAvg(rounds=1, cohort=3, evaluation=evaluation)), DATA)

@@ -47,7 +47,7 @@ def test_clients_have_equal_weights_unless_examples_are_chosen(kind: Any) -> Non
 
     def train(aggregation: Any, **settings: Any) -> Any:
         plan = hs.Plan(kind(rounds=2, cohort=3, evaluation=QUIET, **settings), learner, aggregation)
-        return hs.simulate(plan, data, workers=1).raise_if_failed().params.flat
+        return hs.simulate(plan, data, workers=1).params.flat
 
     # A mean with listed weights ignores those that the clients report.
     uniform = train(hs.mean())
@@ -71,7 +71,7 @@ def test_fedexp_returns_the_mean_of_two_iterates_and_trains_from_the_last(broadc
 
 
 def test_fedexp_evaluates_the_model_that_it_returns() -> None:
-    outcome = hs.simulate(hs.Plan(hs.FedExP(rounds=4, cohort=3), LeastSquares()), DATA).raise_if_failed()
+    outcome = hs.simulate(hs.Plan(hs.FedExP(rounds=4, cohort=3), LeastSquares()), DATA)
     expected = LeastSquares().evaluate(outcome.params, DATA.central_test)["loss"]
     assert outcome.metrics["test_loss"] == pytest.approx(expected)
 

@@ -52,7 +52,7 @@ def test_result_is_the_ridge_regression_of_all_training_rows_with_the_best_penal
     x = rng.normal(size=(300, 40))
     y = signal * x[:, 0] + rng.normal(size=300) / 3
     data = hs.data.arrays(x, y).partition(hs.data.IID(), parties=3)
-    run = hs.simulate(make_plan(aggregation=hs.clip(100.0) | hs.secure_sum()), data).raise_if_failed()
+    run = hs.simulate(make_plan(aggregation=hs.clip(100.0) | hs.secure_sum()), data)
 
     train_x = np.concatenate([data.shard(site).train.x for site in range(3)])
     train_y = np.concatenate([data.shard(site).train.y for site in range(3)])

@@ -37,7 +37,7 @@ DATA = hs.data.from_parties({f"p{number}": make_client_data(number) for number i
 
 
 def run(protocol: Any, learner: Any = MLP, **more: Any) -> Any:
-    return hs.simulate(hs.Plan(protocol, learner), DATA, seed=SEED, **more).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol, learner), DATA, seed=SEED, **more)
 
 
 def train_locally(learner: Any, model: Params, index: int, key: str = "fit", number: int | None = None) -> Params:
@@ -67,7 +67,7 @@ def test_ditto_minimizes_its_personalized_objective() -> None:
     data = hs.testing.regression((12, 9))
     learner: Any = hs.testing.LeastSquares(optimizer=hs.SGD(0.2), batch_size=12, epochs=400)
     plan = hs.Plan(hs.Ditto(rounds=1, cohort=2, lam=0.7), learner)
-    actual = hs.simulate(plan, data, seed=SEED).raise_if_failed()
+    actual = hs.simulate(plan, data, seed=SEED)
     received = learner.init(Key.root(SEED).child("server/init"), data.example).flat
     train = data.shard(0).train
     hessian, target = train.x.T @ train.x / len(train), train.x.T @ train.y / len(train)
@@ -164,7 +164,7 @@ def test_unsupported_configuration_is_rejected() -> None:
         (hs.FedPer(**SETTINGS, head=("classifier.*",)), "no tensor 'classifier"),
     ]:
         with pytest.raises(hs.errors.HansaError, match=pattern):
-            hs.simulate(hs.Plan(protocol, hs.learners.Softmax()), DATA).raise_if_failed()
+            hs.simulate(hs.Plan(protocol, hs.learners.Softmax()), DATA)
 
 
 @pytest.mark.parametrize("protocol", [hs.FedRep(rounds=2, cohort=2), hs.Ditto(rounds=2, cohort=2)])
@@ -191,7 +191,7 @@ def test_local_passes_are_batched_across_clients(
     learner, models = replace(MLP, optimizer=hs.SGD(0.05)), []
     for batch_size, batches in ((7, 2), (1, 12)):
         monkeypatch.setattr(hs.learners.MLP, "clients_per_batch", lambda learner, params, size=batch_size: size)
-        actual = hs.simulate(hs.Plan(protocol, learner), many, workers=1).raise_if_failed().params
+        actual = hs.simulate(hs.Plan(protocol, learner), many, workers=1).params
         assert actual is not None
         models.append(actual.flat)
         assert len(calls) == trainings * batches and sum(calls) == trainings * 12
@@ -226,7 +226,7 @@ def test_fedbabu_freezes_head_until_fine_tuning() -> None:
 def test_noise_leaves_unsent_layers_unchanged(kind: Any, still: slice) -> None:
     """A client that joins later starts from these layers."""
     plan = hs.Plan(kind(**SETTINGS), MLP, hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(1.0))
-    actual: Any = hs.simulate(plan, DATA, seed=SEED).raise_if_failed().params
+    actual: Any = hs.simulate(plan, DATA, seed=SEED).params
     first = MLP.init(Key.root(SEED).child("server/init"), DATA.example)
     for name in first.layout.names:
         assert np.array_equal(actual[name], first[name]) == (name in first.layout.names[still])
@@ -302,7 +302,7 @@ def test_ifca_recovers_client_clusters() -> None:
     """Even and odd clients have opposite labels."""
     learner: Any = hs.learners.Softmax(dtype="float64", optimizer=hs.SGD(0.5), batch_size=8)
     plan = hs.Plan(hs.IFCA(rounds=4, cohort=PARTIES), learner)
-    outcome = hs.simulate(plan, DATA, seed=SEED, record=["server"]).raise_if_failed()
+    outcome = hs.simulate(plan, DATA, seed=SEED, record=["server"])
     personalized = [outcome.personal(name).flat for name in DATA.names]
     assert (
         np.array_equal(personalized[0], personalized[2])
@@ -319,9 +319,9 @@ def test_ifca_recovers_client_clusters() -> None:
 def test_clients_resume_personal_models_from_earlier_run() -> None:
     data = regression((12, 9, 14))
     trained, frozen = (hs.Plan(hs.Ditto(rounds=2, cohort=3), LeastSquares(hs.SGD(rate))) for rate in (0.05, 1e-12))
-    first = hs.simulate(trained, data).raise_if_failed()
+    first = hs.simulate(trained, data)
     for inputs, resumed in (({"history": first, "model": first}, True), ({"model": first}, False)):
-        later = hs.simulate(frozen, data, inputs=inputs).raise_if_failed()
+        later = hs.simulate(frozen, data, inputs=inputs)
         for party in data.names:
             before, after = first.personal(party), later.personal(party)
             assert before is not None

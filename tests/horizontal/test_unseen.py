@@ -29,7 +29,7 @@ WITH_UNSEEN = hs.Evaluation(parties=2, held_out_clients=3, compare=Personalizati
     ],
 )
 def test_unseen_parties_evaluate_and_never_train(protocol: Any) -> None:
-    outcome = hs.simulate(hs.Plan(protocol, LEARNER), DATA, seed=4, record=DATA.names).raise_if_failed()
+    outcome = hs.simulate(hs.Plan(protocol, LEARNER), DATA, seed=4, record=DATA.names)
     received = {name: {type(message) for _, message in outcome.view(name).messages} for name in DATA.names}
     unseen = [name for name in DATA.names if TrainTask not in received[name]]
     assert len(unseen) == 3
@@ -45,7 +45,7 @@ def test_unseen_parties_evaluate_and_never_train(protocol: Any) -> None:
 
 def test_unseen_client_is_personalized_like_new_client() -> None:
     protocol = hs.Ditto(rounds=2, cohort=7, lam=0.3, evaluation=hs.Evaluation(held_out_clients=1))
-    outcome = hs.simulate(hs.Plan(protocol, DECAYED_LEARNER), DATA, seed=4).raise_if_failed()
+    outcome = hs.simulate(hs.Plan(protocol, DECAYED_LEARNER), DATA, seed=4)
     (name,) = (name for name in DATA.names if name not in outcome.states)
     shard, key = DATA.shard(DATA.names.index(name)), Key.root(4).child(f"{name}/fit", 2).child("pass", 1)
     delta = LEARNER.fit(outcome.params, shard.train, LocalWork(2, proximal=0.3), key).delta.array

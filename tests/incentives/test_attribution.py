@@ -40,7 +40,7 @@ def make_plan(method: Method = "shapley", aggregation: Any = None, metric: str =
 @pytest.mark.parametrize("method", ["shapley", "gtg_shapley"])
 @pytest.mark.parametrize("aggregation", [hs.mean(), hs.mean("uniform"), hs.clip(0.1) | hs.mean()], ids=str)
 def test_round_credits_sum_to_loss_improvement(method: Method, aggregation: Any) -> None:
-    run = hs.simulate(make_plan(method, aggregation), DATA).raise_if_failed()
+    run = hs.simulate(make_plan(method, aggregation), DATA)
     for before, after in zip(run.history, run.history[1:], strict=False):
         gain = before.metrics["test_loss"] - after.metrics["test_loss"]
         assert sum(credit.value for credit in after.credits.values()) == pytest.approx(gain, rel=1e-3, abs=1e-6)
@@ -54,7 +54,7 @@ def test_comfedsv_values_identical_clients_equally_under_sampling() -> None:
     data = hs.data.from_parties({name: (x[part], y[part], x[35:], y[35:]) for name, part in rows.items()})
     gap, runs = dict[str, float](), list[hs.Run]()
     for method in METHODS[:2]:
-        runs.append(hs.simulate(replace(make_plan(method, rounds=6, cohort=2), seed=4), data).raise_if_failed())
+        runs.append(hs.simulate(replace(make_plan(method, rounds=6, cohort=2), seed=4), data))
         totals = {total.party: total.value for total in total_credits(runs[-1].history)}
         gap[method] = abs(totals["twin-0"] - totals["twin-1"]) / np.ptp([*totals.values()])
     assert gap["comfedsv"] < 0.1 < 0.5 < gap["shapley"]
@@ -64,7 +64,7 @@ def test_comfedsv_values_identical_clients_equally_under_sampling() -> None:
 
 def test_client_that_misses_full_round_gets_no_credit() -> None:
     late = FaultPlan(crashes=(Crash("client-1", at=0.0, restart=5.0),), delay=(0.1, 0.1))
-    run = hs.simulate(make_plan("comfedsv", cohort=3, deadline=5.0, rounds=4), DATA, faults=late).raise_if_failed()
+    run = hs.simulate(make_plan("comfedsv", cohort=3, deadline=5.0, rounds=4), DATA, faults=late)
     assert all(record.credits.keys() == {"client-0", "client-2", "client-3"} for record in run.history[1:])
     assert any("client-1: has no credit, because it missed the first round" in record.note for record in run.history)
 
@@ -92,7 +92,7 @@ def test_deployed_credits_match_simulation(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(loopback, "_submit_and_wait", completed)
     plan = hs.Plan(make_plan("gtg_shapley").protocol, hs.learners.Linear())
     loopback.run(plan, DATA, tmp_path)
-    for record in hs.simulate(plan, DATA).raise_if_failed().history:
+    for record in hs.simulate(plan, DATA).history:
         assert deployed[record.round].keys() == record.credits.keys()
         for party, credit in record.credits.items():
             assert deployed[record.round][party].value == pytest.approx(credit.value, rel=1e-3, abs=1e-6)
@@ -103,7 +103,7 @@ def test_deployed_credits_match_simulation(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_credits_are_saved_and_reported(tmp_path: Path) -> None:
-    run = hs.simulate(make_plan(), DATA, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(make_plan(), DATA, folder=tmp_path / "run")
     assert hs.read_run(tmp_path / "run").records[-1].credits == run.history[-1].credits != {}
     assert "Contribution valuation" in report.report(tmp_path / "run")
     assert "credit    " in run.summary()
@@ -111,7 +111,7 @@ def test_credits_are_saved_and_reported(tmp_path: Path) -> None:
 
 def test_payouts_are_reproducible_from_run_folder(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "run"
-    run = hs.simulate(make_plan(), DATA, folder=folder).raise_if_failed()
+    run = hs.simulate(make_plan(), DATA, folder=folder)
     show_payouts(folder, budget=1000.0, floor=50.0, json=True)
     rows = json.loads(capsys.readouterr().out)
     credits = {party: sum(record.credits[party].value for record in run.history[1:]) for party in rows}
@@ -126,11 +126,11 @@ def test_payouts_are_reproducible_from_run_folder(tmp_path: Path, capsys: pytest
 @pytest.mark.slow
 def test_free_rider_is_flagged_and_invalid_update_gets_no_credit() -> None:
     rider = poisoning.FreeRider(parties=("client-2",))
-    run = hs.simulate(make_plan("inner_product"), DATA, attacks=(rider,)).raise_if_failed()
+    run = hs.simulate(make_plan("inner_product"), DATA, attacks=(rider,))
     assert run.history[1].credits["client-2"].value == 0.0
     assert "client-2: its update has 0.0% of the median norm" in run.history[1].note
     broken = poisoning.RandomUpdate(parties=("client-1",), deviation=float("1e300"))
-    run = hs.simulate(make_plan(quorum=0.75), DATA, attacks=(broken,)).raise_if_failed()
+    run = hs.simulate(make_plan(quorum=0.75), DATA, attacks=(broken,))
     assert run.history[1].credits.keys() == {"client-0", "client-2", "client-3"}
     assert "client-1: an update" in run.history[1].note
 
@@ -158,7 +158,7 @@ def test_secure_groups_split_their_credit_equally() -> None:
     data = regression((6,) * 9)
     groups = hs.clip(1.0) | hs.secure_groups(hs.trimmed_mean(1), groups=3, min_group_size=3)
     plan = make_plan("shapley", groups, rounds=1, cohort=9)
-    credits = hs.simulate(plan, data).raise_if_failed().history[1].credits
+    credits = hs.simulate(plan, data).history[1].credits
     assert len(credits) == 9
     assert len({credit.value for credit in credits.values()}) == 3
 
@@ -175,7 +175,7 @@ def test_secure_groups_split_their_credit_equally() -> None:
 )
 def test_incompatible_aggregation_is_rejected(aggregation: Any, pattern: str) -> None:
     with pytest.raises(ConfigError, match=pattern):
-        hs.simulate(make_plan("shapley", aggregation), DATA).raise_if_failed()
+        hs.simulate(make_plan("shapley", aggregation), DATA)
 
 
 def test_credits_conflict_with_privacy_budget() -> None:
@@ -189,13 +189,13 @@ def test_invalid_settings_are_rejected() -> None:
     with pytest.raises(ConfigError, match=r"Attribution\.method 'shapely' is unknown"):
         Attribution("shapely")  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="no metric 'accuracy'"):
-        hs.simulate(make_plan(metric="accuracy"), DATA).raise_if_failed()
+        hs.simulate(make_plan(metric="accuracy"), DATA)
     with pytest.raises(ConfigError, match="use 'gtg_shapley' above 16"):
         make_plan(cohort=17).protocol.roles(LeastSquares(), hs.mean())
     with pytest.raises(ConfigError, match="needs all sites in the first round; remove over_selection"):
         make_plan("comfedsv", over_selection=1.5)
     with pytest.raises(ConfigError, match="'comfedsv' takes at most 12 parties, and this run has 13"):
-        hs.simulate(make_plan("comfedsv"), regression((3,) * 13)).raise_if_failed()
+        hs.simulate(make_plan("comfedsv"), regression((3,) * 13))
     with pytest.raises(ConfigError, match="FedNova cannot step on the mean of a subset"):
         settings: Any = {"rounds": 1, "cohort": 4, "attribution": Attribution("gtg_shapley")}
-        hs.simulate(hs.Plan(hs.FedNova(**settings), LeastSquares(), hs.mean()), DATA).raise_if_failed()
+        hs.simulate(hs.Plan(hs.FedNova(**settings), LeastSquares(), hs.mean()), DATA)

@@ -100,7 +100,7 @@ def load_digits():
 def train(shards, test, seed=0, rounds=30, **settings):
     data = hs.data.from_function(shards.__getitem__, parties=len(shards), central_test=test, test=0.0)
     learner = hs.learners.Softmax(classes=10, optimizer=hs.SGD(0.3))
-    return hs.simulate(hs.Plan(hs.FedAvg(rounds=rounds, **settings), learner, seed=seed), data).raise_if_failed()
+    return hs.simulate(hs.Plan(hs.FedAvg(rounds=rounds, **settings), learner, seed=seed), data)
 
 
 def split_by_rare_classes(y):
@@ -179,7 +179,7 @@ def test_each_coalition_scores_as_in_a_run_of_its_own(kind):
 
     def simulate(members, **settings):
         data = hs.data.from_function(lambda i: shards[members[i]], parties=len(members), central_test=test, test=0.0)
-        return hs.simulate(hs.Plan(make_protocol(rounds=3, **settings), learner, aggregation), data).raise_if_failed()
+        return hs.simulate(hs.Plan(make_protocol(rounds=3, **settings), learner, aggregation), data)
 
     run = simulate(range(4), attribution=Attribution(metric="loss", seeds=1))
 
@@ -220,7 +220,7 @@ def make_vertical_plan(kind="secureboost", **settings):
 @pytest.mark.parametrize("kind", ["secureboost", "mpc", "split"])
 def test_hosts_are_valued_by_what_their_features_add(kind):
     guest, hosts, _, _ = make_tables()
-    run = hs.simulate(make_vertical_plan(kind), {"guest": guest, "host": hs.data.Columns(hosts)}).raise_if_failed()
+    run = hs.simulate(make_vertical_plan(kind), {"guest": guest, "host": hs.data.Columns(hosts)})
 
     values = get_values(run)
     assert values["strong"] > values["weak"] > 0.05 > abs(values["noise"])
@@ -232,7 +232,7 @@ def test_vertical_coalitions_score_as_pooled_trees_on_their_columns():
 
     guest, hosts, x, y = make_tables()
     plan = make_vertical_plan()
-    run = hs.simulate(plan, {"guest": guest, "host": hs.data.Columns(hosts)}).raise_if_failed()
+    run = hs.simulate(plan, {"guest": guest, "host": hs.data.Columns(hosts)})
 
     rows = divide_rows(run.results["guest"].own.alignment)
     train_rows, test_rows = rows.training, rows.test
@@ -249,7 +249,7 @@ def test_label_noise_is_drawn_once_for_all_coalitions():
     guest, hosts, _, _ = make_tables(1500)  # enough test rows to show the gain despite the noise
     plan = make_vertical_plan(label_epsilon=1.0, rounds=1)
     plan = replace(plan, protocol=replace(plan.protocol, attribution=Attribution(seeds=2)))
-    run = hs.simulate(plan, {"guest": guest, "host": hosts["strong"]}).raise_if_failed()
+    run = hs.simulate(plan, {"guest": guest, "host": hosts["strong"]})
 
     first, _, second, _ = collect_scores(run.history).values()
     assert first == second == run.metrics["test_roc_auc"]
@@ -271,7 +271,7 @@ def test_valuation_survives_interruptions(kind, law):
 @slow
 def test_no_key_of_a_secure_sum_is_used_in_two_trainings():
     plan = make_plan(hs.clip(1.0) | hs.secure_sum())
-    run = hs.simulate(plan, DATA, record=["server"]).raise_if_failed()
+    run = hs.simulate(plan, DATA, record=["server"])
 
     # The two trainings of all four parties, and the four coalitions of three, have a session each.
     received = [message for _, message in run.view("server").messages]
@@ -284,7 +284,7 @@ def test_no_key_of_a_secure_sum_is_used_in_two_trainings():
 def test_no_mask_is_used_in_two_trainings_of_one_coalition():
     plan = make_plan(hs.clip(1.0) | hs.secure_sum(), seeds=2)
 
-    assert not find_stale_keys(lambda: hs.simulate(plan, DATA).raise_if_failed())
+    assert not find_stale_keys(lambda: hs.simulate(plan, DATA))
 
 
 @slow
@@ -299,7 +299,7 @@ def test_budget_covers_every_training(unit):
         hs.FedAvg(rounds=2, attribution=Attribution(seeds=1)), learner, aggregation, privacy=budget
     ).for_parties(4)
 
-    run = hs.simulate(plan, data, record=["client-0"]).raise_if_failed()
+    run = hs.simulate(plan, data, record=["client-0"])
 
     # The noise is that of a plain plan with as many rounds as a party answers here.
     answered = len(run.view("client-0").of(hs.horizontal.TrainTask))

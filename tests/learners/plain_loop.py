@@ -114,4 +114,4 @@ def train_dense(protocol, rows=40, **settings):
     data = hs.data.arrays(x, (x[:, 0] > 0).astype("int64")).partition(hs.data.IID(), parties=2)
 
     plan = hs.Plan(protocol(rounds=3, cohort=2), Torch(model=dense, batch_size=4, **settings))
-    return hs.simulate(plan, data, workers=1, progress=False).raise_if_failed().params.flat
+    return hs.simulate(plan, data, workers=1, progress=False).params.flat

@@ -68,7 +68,7 @@ def test_fedavg_runs_with_functions_given_by_import_path() -> None:
     learner = TorchLoop(model=f"{__name__}:net", train=f"{__name__}:train", test=f"{__name__}:evaluate", batch_size=8)
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=3), learner)
     assert hs.Plan(plan.protocol, learner).to_toml().count("torch_loop") == 1
-    assert hs.simulate(plan, parties).raise_if_failed().metrics["test_hits"] > 0
+    assert hs.simulate(plan, parties).metrics["test_hits"] > 0
 
 
 def evaluate(model: Any, batches: Any) -> dict[str, float]:

@@ -63,7 +63,7 @@ LEARNERS = {
 
 def simulate(protocol, learner, **settings):
     data = hs.data.arrays(X, Y).partition(hs.data.IID(), parties=4)
-    return hs.simulate(hs.Plan(protocol, learner), data, progress=False, **settings).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol, learner), data, progress=False, **settings)
 
 
 @pytest.mark.slow

@@ -61,8 +61,8 @@ def assert_same_run(protocol, loop, optimizer):
     managed = Torch(model=make_model, optimizer=optimizer, batch_size=4, engine="sequential")
     arrays = hs.data.from_parties({name: Shard(Examples(*pair), Examples(*pair)) for name, pair in ARRAYS.items()})
     lazy = hs.data.local({name: {"name": name} for name in ARRAYS}, loader=loader)
-    expected = hs.simulate(hs.Plan(protocol, managed), arrays, workers=1).raise_if_failed()
-    actual = hs.simulate(hs.Plan(protocol, TorchLoop(model=make_model, train=loop)), lazy, workers=1).raise_if_failed()
+    expected = hs.simulate(hs.Plan(protocol, managed), arrays, workers=1)
+    actual = hs.simulate(hs.Plan(protocol, TorchLoop(model=make_model, train=loop)), lazy, workers=1)
     np.testing.assert_allclose(actual.params.flat, expected.params.flat, atol=1e-5)
     assert actual.metrics["party_loss"] == pytest.approx(expected.metrics["party_loss"], abs=1e-5)
 
@@ -105,7 +105,7 @@ def test_scaffold_with_adam_matches_a_reference_implementation(workers):
     learner = TorchLoop(model=make_model, train=partial(train, make_optimizers=make_adam))
     lazy = hs.data.local({name: {"name": name} for name in ARRAYS}, loader=loader)
     start, end = (
-        hs.simulate(hs.Plan(protocol, learner), lazy, workers=workers).raise_if_failed().params
+        hs.simulate(hs.Plan(protocol, learner), lazy, workers=workers).params
         for protocol in (hs.Scaffold(rounds=1, cohort=3, server_learning_rate=1e-30), hs.Scaffold(rounds=3, cohort=3))
     )
     x, variates = torch.tensor(start.flat), torch.zeros(len(ARRAYS), start.size)
@@ -139,7 +139,7 @@ def test_scaffold_runs_with_a_party_without_examples():
 def test_scaffold_sends_no_gradient_of_local_tensors():
     learner = TorchLoop(model=make_model, train=train, roles={"2.*": "local"})
     lazy = hs.data.local({name: {"name": name} for name in ARRAYS}, loader=loader)
-    run = hs.simulate(hs.Plan(hs.Scaffold(rounds=2, cohort=3), learner), lazy, workers=1).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.Scaffold(rounds=2, cohort=3), learner), lazy, workers=1)
     c = run.params.layout.views(run.states["server"].slots["c"].array)
     assert c["0.weight"].any() and not c["2.weight"].any() and not c["2.bias"].any()
 

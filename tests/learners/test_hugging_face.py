@@ -43,7 +43,7 @@ def make_party(folder, name="a", **options):
 def test_one_party_equals_the_trainer(programs, tmp_path, model, trainer, options):
     make_model, make_trainer = (getattr(programs, f"make_{name}") for name in (model, trainer))
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=1), hs.learners.HuggingFace(model=make_model, trainer=make_trainer))
-    run = hs.simulate(plan, hs.data.local({"a": {"folder": tmp_path, **options}}), progress=False).raise_if_failed()
+    run = hs.simulate(plan, hs.data.local({"a": {"folder": tmp_path, **options}}), progress=False)
     length = "max_steps" if "max_steps" in options else "num_train_epochs"
     plain = make_trainer(make_model(), tmp_path, **options | {length: 3 * options.get(length, 1)})
     plain.train()
@@ -93,9 +93,7 @@ def test_quantized_base_is_built_once_for_all_parties_and_rounds(programs, tmp_p
 
     learner = hs.learners.HuggingFace(model=make_model, trainer=programs.make_trainer)
     data = hs.data.local({name: {"folder": tmp_path, "rows": rows} for name, rows in (("a", 4), ("b", 6))})
-    run = hs.simulate(
-        hs.Plan(hs.FedProx(rounds=2, cohort=2, mu=0.1), learner), data, workers=1, progress=False
-    ).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.FedProx(rounds=2, cohort=2, mu=0.1), learner), data, workers=1, progress=False)
     assert len(bases) == 1 and all("lora_" in name and run.params[name].any() for name in run.params.layout.names)
     run.save_pretrained(tmp_path / "adapters")
     assert (tmp_path / "adapters" / "adapter_model.safetensors").exists()
@@ -141,7 +139,7 @@ def test_roles_freeze_tensors_and_keep_them_local(programs, tmp_path, model, opt
     learner = hs.learners.HuggingFace(model=getattr(programs, model), trainer=programs.make_sft_trainer, roles=roles)
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=2), learner)
     data = hs.data.local({name: {"folder": tmp_path, "rows": 4, **options} for name in "ab"})
-    run = hs.simulate(plan, data, workers=1, progress=False).raise_if_failed()
+    run = hs.simulate(plan, data, workers=1, progress=False)
     local, shared = run.params.layout.names
     assert not run.params[local].any() and run.params[shared].any()
     listed = {spec.name: spec.role for spec in plan.list_tensors(run.params)}
@@ -185,7 +183,7 @@ def test_result_holds_only_adapters_and_exports_for_peft_and_transformers(progra
         data = hs.data.local({"a": {"folder": tmp_path, "lora": {}}})
     else:
         data = hs.data.local({"a": {}}, loader=lambda split: torch.utils.data.DataLoader(tokens))
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=1), make_learner(0)), data, progress=False).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=1), make_learner(0)), data, progress=False)
     assert run.params.layout.omits_base and all(
         "lora_" in name and run.params[name].any() for name in run.params.layout.names
     )

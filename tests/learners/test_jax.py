@@ -196,9 +196,9 @@ def test_a_simulation_with_workers_runs_in_one_process(monkeypatch: pytest.Monke
     data = hs.data.arrays(X, Y).partition(hs.data.IID(), parties=4, seed=0)
 
     with pytest.warns(RuntimeWarning, match="JAX's threads|platform lacks"):
-        with_workers = hs.simulate(plan, data, workers=2).raise_if_failed()
+        with_workers = hs.simulate(plan, data, workers=2)
 
-    alone = hs.simulate(plan, data).raise_if_failed()
+    alone = hs.simulate(plan, data)
     jax.tree.map(np.testing.assert_array_equal, with_workers.model(), alone.model())
 
 

@@ -95,7 +95,7 @@ def test_rounds_of_one_party_equal_fit(data, fitted, tmp_path):
 
 def test_single_client_run_returns_the_trained_weights_exactly(fitted):
     parties = hs.data.local({"north": {}}, loader=lambda split: Batches())
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=1), TRANSFER), parties).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=1), TRANSFER), parties)
     for ours, theirs in zip(run.model().get_weights(), fitted.get_weights(), strict=True):
         np.testing.assert_array_equal(ours, theirs)
 
@@ -118,7 +118,7 @@ def test_roles_and_layers_come_from_keras():
 def test_fedprox_matches_numpy_learner():
     parties = hs.data.arrays(X, Y).partition(hs.data.IID(), parties=2, seed=0)
     keras_run, numpy_run = (
-        hs.simulate(hs.Plan(hs.FedProx(mu=0.5, rounds=2, cohort=2), learner), parties, progress=False).raise_if_failed()
+        hs.simulate(hs.Plan(hs.FedProx(mu=0.5, rounds=2, cohort=2), learner), parties, progress=False)
         for learner in (
             hs.learners.Keras(model=affine, batch_size=44, epochs=3),
             hs.learners.Softmax(2, optimizer=hs.SGD(0.3), batch_size=44, epochs=3),

@@ -94,7 +94,7 @@ def test_nothing_at_the_server_or_on_the_wire_grows_with_the_base(tmp_path, monk
         lora = LoRA(base=f"hf:{tmp_path / name}", rank=1, digest="ab" * 32, quantized=4)
         plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model=lora), checkpoints={})  # and so would pinning it
         folder = tmp_path / f"run-{name}"
-        run = hs.simulate(plan, make_data(), folder=folder, workers=1, progress=False).raise_if_failed()
+        run = hs.simulate(plan, make_data(), folder=folder, workers=1, progress=False)
         adapter = hs.read_run(folder).save_pretrained(tmp_path / f"peft-{name}") / "adapter_model.safetensors"
         files = [path.stat().st_size for path in (*sorted(folder.glob("*.safetensors")), adapter)]
         sizes.append((run.params.size, run.traffic["TrainTask"].nbytes, files))
@@ -175,7 +175,7 @@ def test_warm_start_from_a_result_or_a_peft_adapter(base, tmp_path):
     adapter = first.save_pretrained(tmp_path / "adapter") / "adapter_model.safetensors"
     still = replace(first.plan, learner=replace(first.plan.learner, optimizer=hs.SGD(1e-12)), seed=5)
     for source in (tmp_path / "result.safetensors", adapter, first):
-        run = hs.simulate(still, make_data(3), inputs={"model": source}, workers=1).raise_if_failed()
+        run = hs.simulate(still, make_data(3), inputs={"model": source}, workers=1)
         np.testing.assert_allclose(run.params.flat, first.params.flat, atol=1e-7)
     make_base("llama", initializer_range=0.021).save_pretrained(tmp_path / "other")
     for changes, message in (
@@ -231,7 +231,7 @@ def test_result_holds_only_small_frozen_layers_of_its_dtype(limit, dtype, is_kep
     if limit:
         monkeypatch.setattr(fingerprint, "MAX_FROZEN_BYTES", limit)
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model=Net))
-    run = hs.simulate(plan, make_data(2), folder=tmp_path / "run", workers=1).raise_if_failed()
+    run = hs.simulate(plan, make_data(2), folder=tmp_path / "run", workers=1)
     assert (
         ("body.weight" in run.params.layout.names)
         == ("body.weight" in load_file(tmp_path / "run/model.safetensors"))

@@ -96,7 +96,7 @@ def test_one_party_equals_lightning(name, settings, source, tmp_path, monkeypatc
         )
         own = {"train_dataloaders": modules.loader("train", **options)}
         own |= {"val_dataloaders": modules.loader("test")} if source == "validated loader" else {}
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=1), learner), data, progress=False).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=1), learner), data, progress=False)
     assert not [*tmp_path.iterdir()] and capfd.readouterr() == ("", "")
     module, metrics = train_plainly(kind, 6, settings, **own)
     assert_same_weights(run.params, module, atol=0)
@@ -171,7 +171,7 @@ def test_protocol_trains_lightning_module(protocol, settings) -> None:
     plan = hs.Plan(
         getattr(hs.horizontal, protocol)(rounds=2, cohort=2, **settings), Lightning(model=f"{MODULES}:Classifier")
     )
-    run = hs.simulate(plan, parties).raise_if_failed()
+    run = hs.simulate(plan, parties)
     assert any(name.endswith("val_accuracy") for name in run.metrics) and type(run.model()).__name__ == "Classifier"
 
 

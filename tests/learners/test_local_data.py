@@ -71,7 +71,7 @@ def test_one_party_equals_plain_training(mu):
         )
         schedule.step()
     protocol = hs.FedProx(rounds=4, cohort=1, mu=mu) if mu else hs.FedAvg(rounds=4, cohort=1)
-    run = hs.simulate(make_plan(protocol), hs.data.local({"north": {"rows": 12}}, loader=loader)).raise_if_failed()
+    run = hs.simulate(make_plan(protocol), hs.data.local({"north": {"rows": 12}}, loader=loader))
     assert_same_model(run.params, model)
 
 
@@ -79,7 +79,7 @@ def test_one_party_equals_plain_training(mu):
 @pytest.mark.parametrize("every", [1, 2])
 def test_resumed_run_restores_the_state(tmp_path, every):
     data = hs.data.local(PARTIES, loader=loader)
-    whole = hs.simulate(make_plan(hs.FedAvg(rounds=5, cohort=2)), data).raise_if_failed()
+    whole = hs.simulate(make_plan(hs.FedAvg(rounds=5, cohort=2)), data)
     hs.simulate(make_plan(hs.FedAvg(rounds=3, cohort=2)), data, folder=tmp_path, checkpoint_every=every)
     resumed = hs.simulate(make_plan(hs.FedAvg(rounds=5, cohort=2)), data, folder=tmp_path, resume=True)
     assert resumed.raise_if_failed().params.equals(whole.params)

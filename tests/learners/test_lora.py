@@ -204,7 +204,7 @@ def test_adapters_work_with_secure_aggregation_and_dp(bases: Path, tmp_path: Pat
     noisy = hs.Plan(
         protocol, make_learner(bases / "bert", classes=3), secure_aggregation | hs.gaussian(noise_multiplier=1.0)
     )
-    noisy_params = hs.simulate(noisy, data).raise_if_failed().params
+    noisy_params = hs.simulate(noisy, data).params
     assert noisy_params is not None and not noisy_params.equals(run.params)
 
 

@@ -35,7 +35,7 @@ def plan(tmp_path, monkeypatch):
 
 
 def test_simulation_and_export_need_only_the_store(plan, tmp_path):
-    run = hs.simulate(plan, workers=1).raise_if_failed()
+    run = hs.simulate(plan, workers=1)
     run.save_pretrained(tmp_path / "adapter")
     assert '"./tiny"' in (tmp_path / "adapter" / "adapter_config.json").read_text()
 

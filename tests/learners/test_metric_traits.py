@@ -34,7 +34,7 @@ def train(metric, folder=None, **settings):
     data = hs.data.arrays(x, x @ [2.0, -1.0]).partition(hs.data.IID(), parties=2)
     learner = hs.learners.Linear(optimizer=hs.SGD(0.05), metrics=(metric,))
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=2, **settings), learner)
-    return hs.simulate(plan, data, folder=folder, progress=False).raise_if_failed()
+    return hs.simulate(plan, data, folder=folder, progress=False)
 
 
 def test_no_scorer_of_scikit_learn_gets_the_wrong_direction():

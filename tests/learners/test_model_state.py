@@ -38,7 +38,7 @@ def make_learner(model, **settings):
 
 def simulate(learner, protocol=EVERYONE, aggregation=None, parties=PARTIES, **options):
     plan = hs.Plan(protocol, learner, aggregation=aggregation or hs.mean())
-    return hs.simulate(plan, hs.data.from_parties(parties, test=0), progress=False, **options).raise_if_failed()
+    return hs.simulate(plan, hs.data.from_parties(parties, test=0), progress=False, **options)
 
 
 def with_buffer(value, change=None):

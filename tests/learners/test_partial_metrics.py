@@ -21,7 +21,7 @@ def train(aggregation):
     data = hs.data.load(tables, target="ill").partition(hs.data.ByColumn("file"), test=0.5)
     learner = Softmax(metrics=("accuracy", "roc_auc", *METRICS))
     plan = hs.Plan(hs.FedAvg(rounds=2), learner, aggregation=aggregation)
-    return hs.simulate(plan, data, progress=False).raise_if_failed().history[-1].metrics
+    return hs.simulate(plan, data, progress=False).history[-1].metrics
 
 
 @pytest.mark.slow

@@ -83,7 +83,7 @@ def test_training_matches_head_on_features(head: Any) -> None:
 def test_run_extracts_features_once_and_matches_precomputed(computed: list[int]) -> None:
     learner, secure_aggregation = Pretrained(base=BASE, head=HEAD), hs.clip(1.0) | hs.secure_sum()
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=3), learner, secure_aggregation | hs.gaussian(noise_multiplier=1.0))
-    run = hs.simulate(plan, parties(), progress=False).raise_if_failed()
+    run = hs.simulate(plan, parties(), progress=False)
     assert sum(computed) == len(X)
     feature_data = hs.data.arrays(learner.features(X), DATA.y).partition(hs.data.IID(), parties=4)
     reference_run = hs.simulate(hs.Plan(plan.protocol, HEAD, plan.aggregation), feature_data, progress=False)
@@ -198,5 +198,5 @@ def test_network_and_worker_runs_match_single_process(computed: list[int]) -> No
     learner = Pretrained(base="tests.learners.test_pretrained:deterministic_base", head=HEAD)
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=4), learner, hs.clip(1.0) | hs.secure_sum())
     run = laws.runs_over_a_network(plan, parties())
-    parallel_run = hs.simulate(plan, parties(), workers=2, progress=False).raise_if_failed()
+    parallel_run = hs.simulate(plan, parties(), workers=2, progress=False)
     assert run.params is not None and run.params.equals(parallel_run.params)

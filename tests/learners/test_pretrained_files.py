@@ -42,7 +42,7 @@ def load_plan(folder, settings, source, suffix=""):
 
 
 def train_and_predict(plan, folder, new):
-    hs.simulate(plan, folder=folder / "run", progress=False).raise_if_failed()
+    hs.simulate(plan, folder=folder / "run", progress=False)
     return list(hs.read_run(folder / "run").predict(new))
 
 
@@ -100,7 +100,7 @@ def test_own_base_sees_each_image_once_and_predicts(images, monkeypatch):
     monkeypatch.setattr(FrozenNetwork, "features", lambda self, x: counts.append(len(x)) or features(self, x))
     plan = load_plan(images, OWN_BASE, "folder:?size=8&normalize=imagenet")
 
-    hs.simulate(plan, progress=False).raise_if_failed()
+    hs.simulate(plan, progress=False)
 
     assert 80 <= sum(counts) <= 80 + 16  # the server reads the held-out images too
     without_test_set = replace(plan, data=replace(plan.data, test=0))
@@ -142,4 +142,4 @@ def test_settings_without_effect_are_refused(images):
     with pytest.raises(PlanError, match=r"(?s)remove the option size.*remove device"):
         load_plan(images, 'learner = { name = "pretrained", base = "hf:any/model", device = "cuda" }', "folder:?size=8")
     with pytest.raises(HansaError, match="remove the random augmentation"):
-        hs.simulate(load_plan(images, OWN_BASE, "folder:?size=8&augment=flip"), progress=False).raise_if_failed()
+        hs.simulate(load_plan(images, OWN_BASE, "folder:?size=8&augment=flip"), progress=False)

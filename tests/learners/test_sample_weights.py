@@ -126,7 +126,7 @@ def test_weights_load_from_arrays_and_csv(tmp_path: Path) -> None:
                 np.testing.assert_allclose(examples.weights, examples.x[:, 0] / 4 + 0.5)
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=2), Softmax(2))
     parties = table.partition(hs.data.ByColumn("town"))
-    parallel = hs.simulate(plan, parties, workers=2, baselines=True).raise_if_failed()
+    parallel = hs.simulate(plan, parties, workers=2, baselines=True)
     assert parallel.metrics == hs.simulate(plan, parties).metrics
 
 

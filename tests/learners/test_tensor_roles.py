@@ -55,7 +55,7 @@ def make_learner(model=AllRoles, **settings):
 
 
 def simulate(protocol, learner, *aggregation):
-    return hs.simulate(hs.Plan(protocol, learner, *aggregation), PARTIES, progress=False).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol, learner, *aggregation), PARTIES, progress=False)
 
 
 def test_plan_lists_role_and_dtype_of_every_tensor():
@@ -232,7 +232,7 @@ def test_dp_on_lazy_data_keeps_buffers_unchanged_and_logs_a_discarded_change(mov
     monkeypatch.setattr("hansa.aggregation.buffers._log.warning", lambda message, name: logged.append(name))
     noised = hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(noise_multiplier=1.0)
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), make_learner(lambda: WithTable(moves=moves)), noised)
-    assert (hs.simulate(plan, make_lazy_parties()).raise_if_failed().params["table"] == 1).all()
+    assert (hs.simulate(plan, make_lazy_parties()).params["table"] == 1).all()
     assert logged == ["table", "table"] * moves
     rejected = try_simulate(hs.Plan(plan.protocol, make_learner(), noised), make_lazy_parties())
     assert "'norm.running_mean', 'norm.running_var')" in f"{rejected.cause} {rejected.failures}"
@@ -398,9 +398,9 @@ def test_stage_respects_roles(name):
     plan = next(make_plans(name, protocol, make_learner(roles=ROLES)))
     if bounded := needs_bounded_buffers(plan.aggregation):  # statistics are never noised, so they must stay local
         with pytest.raises(HansaError, match="running statistics"):
-            hs.simulate(plan, PARTIES, progress=False).raise_if_failed()
+            hs.simulate(plan, PARTIES, progress=False)
         plan = next(make_plans(name, protocol, make_learner(roles=ROLES | {"norm.running_*": "local"})))
-    check_invariants(hs.simulate(plan, PARTIES, progress=False).raise_if_failed(), has_local_statistics=bounded)
+    check_invariants(hs.simulate(plan, PARTIES, progress=False), has_local_statistics=bounded)
 
 
 def test_stale_updates_leave_variances_positive():
@@ -411,6 +411,6 @@ def test_stale_updates_leave_variances_positive():
 def test_client_that_never_took_part_receives_the_state_that_its_local_tensors_need() -> None:
     learner = hs.learners.Torch(model=lambda: nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 3)), roles={"1.*": "local"})
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=4, seed=0)
-    run = hs.simulate(hs.Plan(hs.Scaffold(rounds=1, cohort=2), learner), data).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.Scaffold(rounds=1, cohort=2), learner), data)
     assert not run.failures
     assert run.metrics["party_count"] == 4

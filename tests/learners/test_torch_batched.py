@@ -609,7 +609,7 @@ def test_result_does_not_depend_on_the_number_of_workers(batched_calls, monkeypa
     plan = hs.Plan(protocol, Torch(model=make_encoder, optimizer=Adam(0.01), batch_size=4))
 
     # The workers start first, so that each has to probe the model on the parties that it receives.
-    in_workers, in_process = (hs.simulate(plan, data, seed=0, workers=count).raise_if_failed() for count in (2, 1))
+    in_workers, in_process = (hs.simulate(plan, data, seed=0, workers=count) for count in (2, 1))
 
     assert 8 in batched_calls
     np.testing.assert_array_equal(in_workers.params.flat, in_process.params.flat)

@@ -206,7 +206,7 @@ def test_epsilon_matches_opacus(opacus, examples, batch_size, rounds, epsilon):
     )
     plan = hs.Plan(hs.FedAvg(rounds=rounds, cohort=1), learner, privacy=privacy)
     data = hs.data.from_parties({"clinic": (x, np.arange(examples) % 3)}, test=0.0)
-    run = hs.simulate(plan, data, seed=0, progress=False).raise_if_failed()
+    run = hs.simulate(plan, data, seed=0, progress=False)
     accountant = opacus.accountants.PRVAccountant()
     steps = rounds * -(-examples // batch_size)
     accountant.history = [(run.plan.learner.privacy_event(examples).multiplier, batch_size / examples, steps)]

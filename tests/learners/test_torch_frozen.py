@@ -139,7 +139,7 @@ def test_run_sends_only_trainable_parameters_and_returns_full_model(protocol: An
     rows = make_data(30)
     federation = hs.data.arrays(rows.x, rows.y).partition(hs.data.IID(), parties=3)
     learner = Torch(model=FrozenBaseNet, batch_size=4, drop_last=True)
-    run = hs.simulate(hs.Plan(protocol, learner), federation, seed=3).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol, learner), federation, seed=3)
     assert run.params is not None
     base = run.params["base.weight"]
     assert np.array_equal(base, learner.with_frozen(run.params, rows)["base.weight"]) and base.any()
@@ -160,10 +160,10 @@ def test_a_run_with_frozen_parameters_starts_the_next_under_another_seed(source,
         return hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model=model))
 
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=2)
-    first = hs.simulate(plan(1.0), data, seed=1, folder=tmp_path).raise_if_failed()
+    first = hs.simulate(plan(1.0), data, seed=1, folder=tmp_path)
     start = tmp_path / "model.safetensors" if source == "file" else first
     inputs = {"layers" if source == "layers" else "model": start}
-    second = hs.simulate(plan(1.0), data, seed=2, inputs=inputs).raise_if_failed()
+    second = hs.simulate(plan(1.0), data, seed=2, inputs=inputs)
     assert second.curve("test_loss")[0][1] == pytest.approx(first.metrics["test_loss"])
     with pytest.raises(ConfigError, match="frozen"):
         hs.simulate(plan(2.0), data, seed=2, inputs=inputs)

@@ -64,7 +64,7 @@ def test_fast_engines_reject_half_precision(engine: Any) -> None:
 def test_run_approximates_float32_with_half_the_traffic(protocol: Any, dtype: torch.dtype) -> None:
     def run(dtype: torch.dtype) -> hs.Run:
         learner = Torch(model=model(dtype), optimizer=hs.SGD(0.3), batch_size=8)
-        return hs.simulate(hs.Plan(protocol, learner), FEDERATION, seed=3).raise_if_failed()
+        return hs.simulate(hs.Plan(protocol, learner), FEDERATION, seed=3)
 
     half, full = run(dtype), run(torch.float32)
     assert half.params is not None and full.params is not None
@@ -82,7 +82,7 @@ def test_run_approximates_float32_with_half_the_traffic(protocol: Any, dtype: to
 @pytest.mark.parametrize("dtype", HALF_DTYPES)
 def test_contributions_round_trip_through_wire_format(dtype: torch.dtype) -> None:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3), Torch(model=model(dtype)), hs.clip(0.01) | hs.mean())
-    run = hs.simulate(plan, FEDERATION, record=("server",)).raise_if_failed()
+    run = hs.simulate(plan, FEDERATION, record=("server",))
     messages = run.view("server").of(Contribution)
     assert len(messages) == 3
     assert all(decode(encode(message), Contribution) == message for message in messages)

@@ -550,8 +550,8 @@ def test_workers_give_the_same_model(field):
     data = hs.data.from_parties({name: (X.numpy()[first:], Y.numpy()[first:]) for first, name in enumerate("abcd")})
     plan = hs.Plan(Customized(rounds=2, cohort=4, field=field), PLAIN)
 
-    alone = hs.simulate(plan, data).raise_if_failed().params.flat
-    with_workers = hs.simulate(plan, data, workers=2).raise_if_failed().params.flat
+    alone = hs.simulate(plan, data).params.flat
+    with_workers = hs.simulate(plan, data, workers=2).params.flat
     fedavg = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=4), PLAIN), data).params.flat
 
     np.testing.assert_allclose(with_workers, alone, atol=1e-6)

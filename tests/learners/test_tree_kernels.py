@@ -328,7 +328,7 @@ def test_both_implementations_give_the_same_federated_model(assert_same_bits):
     data = hs.data.arrays(*draw_table(3), missing="keep").partition(hs.data.IID(), parties=3, test=0.0)
     learner = hs.learners.BoostedTrees(min_samples_leaf=5, subsample=0.8, colsample_bynode=0.6)
     plan = hs.Plan(hs.FederatedGBDT(rounds=2), learner, hs.secure_sum())
-    assert_same_bits(lambda: hs.simulate(plan, data, progress=False).raise_if_failed().params.flat)
+    assert_same_bits(lambda: hs.simulate(plan, data, progress=False).params.flat)
 
 
 def test_much_work_on_small_tables_changes_to_the_compiled_kernels(monkeypatch):

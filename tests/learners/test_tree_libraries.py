@@ -79,7 +79,7 @@ def test_cyclic_boosting_matches_continued_training() -> None:
     names = ("a", "b", "c")
     data = hs.data.from_parties({name: (np.nan_to_num(x[n::3]), y[n::3]) for n, name in enumerate(names)}, test=0.0)
     plan = hs.Plan(hs.FederatedGBDT(rounds=5, cyclic=True, reveal_histograms=True, evaluation=QUIET), learner)
-    params = hs.simulate(plan, data).raise_if_failed().params
+    params = hs.simulate(plan, data).params
     assert params is not None
     model, booster = learner.form.trees(params), None
     shards = [data.shard(index).train for index in range(3)]
@@ -98,7 +98,7 @@ def test_parties_with_absent_classes_or_no_rows_are_supported() -> None:
     data = hs.data.from_parties({"all": (x, y), "two": (x[y < 2], y[y < 2]), "one": (x[y == 1], y[y == 1])}, test=0.0)
     for learner in (XGBoost(XGB_OBJECTIVE[3]), LightGBM({**LGBM_OBJECTIVE[3], "min_data_in_leaf": 2})):
         plan = hs.Plan(hs.FederatedGBDT(rounds=2, bagging=True, reveal_histograms=True, evaluation=QUIET), learner)
-        params = hs.simulate(plan, data).raise_if_failed().params
+        params = hs.simulate(plan, data).params
         assert params is not None
         model = learner.form.trees(params)
         assert len(model.trees) == 2 * 3 * 3

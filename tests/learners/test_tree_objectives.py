@@ -58,9 +58,7 @@ def train(how, loss, y, weights=None, x=X, parties=3, aggregation=None, **more):
     }.get(how, lambda: BoostedTrees(loss=loss, colsample_bynode=1.0, **SETTINGS | more))()
     data = hs.data.arrays(x, y, weights=weights).partition(hs.data.IID(), parties=parties, test=0.0)
     protocol = hs.FederatedGBDT(rounds=3, bagging=how != "horizontal", reveal_histograms=True, evaluation=QUIET)
-    return learner.form.trees(
-        hs.simulate(hs.Plan(protocol, learner, aggregation or hs.mean()), data).raise_if_failed().params
-    )
+    return learner.form.trees(hs.simulate(hs.Plan(protocol, learner, aggregation or hs.mean()), data).params)
 
 
 def train_pooled(loss, start, weights=None):
@@ -154,7 +152,7 @@ def test_secureboost_matches_the_single_table(loss, unit, scheme):
         "host": hs.data.arrays(x[:, :1], None, ids=ids),
     }
     protocol = hs.vertical.SecureBoost(trees=trees, scheme=scheme, security_level="toy", test=0.0)
-    values = hs.simulate(hs.Plan(protocol), data).raise_if_failed().results["guest"].values.array
+    values = hs.simulate(hs.Plan(protocol), data).results["guest"].values.array
     expected = np.concatenate([tree.value for tree in trees.train(x[:, [1, 2, 0]], y, weights).trees])
     assert len(values) > 6
     np.testing.assert_allclose(values, expected, rtol=1e-5)
@@ -295,7 +293,7 @@ def test_cox_run_reports_its_risk_sets_and_concordance(bagging, note):
     plan = hs.Plan(
         hs.FederatedGBDT(rounds=2, bagging=bagging, reveal_histograms=True), BoostedTrees(loss="cox", **SETTINGS)
     )
-    run = hs.simulate(plan, data).raise_if_failed()
+    run = hs.simulate(plan, data)
     assert note in run.history[0].note and run.metrics["test_c_index"] > 0.6
 
 
@@ -308,7 +306,7 @@ def load_table(tmp_path, options, **columns):
 def fit_table(data, loss, folder=None):
     learner = BoostedTrees(loss=loss, colsample_bynode=1.0, **SETTINGS)
     plan = hs.Plan(hs.FederatedGBDT(rounds=3, reveal_histograms=True), learner)
-    return learner.trees(hs.simulate(plan, data, folder=folder).raise_if_failed().params)
+    return learner.trees(hs.simulate(plan, data, folder=folder).params)
 
 
 @pytest.mark.parametrize(
@@ -366,6 +364,6 @@ def test_weights_under_dp_and_negative_counts_are_rejected():
     )
     data = hs.data.arrays(X, TARGETS["log_loss"], weights=WEIGHTS).partition(hs.data.IID(), parties=2)
     with pytest.raises(HansaError, match="sample weights scale them"):
-        hs.simulate(hs.Plan(protocol, BoostedTrees()), data).raise_if_failed()
+        hs.simulate(hs.Plan(protocol, BoostedTrees()), data)
     with pytest.raises(HansaError, match="counts or rates of at least 0"):
         train("horizontal", "poisson", TARGETS["squared_error"])

@@ -47,4 +47,4 @@ def make_data(classes=0):
 def train(model, classes=0, **settings):
     learner = hs.learners.Torch(model=model, optimizer=hs.AdamW(0.02), batch_size=3, **settings)
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), learner)
-    return hs.simulate(plan, make_data(classes), workers=1, progress=False).raise_if_failed()
+    return hs.simulate(plan, make_data(classes), workers=1, progress=False)

@@ -57,7 +57,7 @@ def log_rounds(tracker, rounds):
 
 
 def simulate(tracker):
-    return hs.simulate(PLAN, regression((6, 9)), folder="run", trackers=[tracker], progress=False).raise_if_failed()
+    return hs.simulate(PLAN, regression((6, 9)), folder="run", trackers=[tracker], progress=False)
 
 
 def run_command(*words):

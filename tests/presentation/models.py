@@ -30,7 +30,7 @@ def draw_sites(rows=150):
 def ask(query, sites, person=None, **settings):
     plan = hs.Plan(Analysis(query=query), aggregation=hs.clip(1.0) | hs.secure_sum(), **settings)
     data = hs.data.load(sites, person=person) if person else hs.data.load(sites)
-    return hs.simulate(plan, data, progress=False).raise_if_failed().results["server"]
+    return hs.simulate(plan, data, progress=False).results["server"]
 
 
 def read_points(curve):

@@ -103,7 +103,7 @@ def test_calibrated_plan_round_trips_and_epsilon_changes_digest() -> None:
 
 def test_run_stops_before_exceeding_budget() -> None:
     run_plan = plan(PrivacyBudget(3.0, unit="client"), NOISED)
-    run = hs.simulate(run_plan, TEN_CLIENTS).raise_if_failed()
+    run = hs.simulate(run_plan, TEN_CLIENTS)
     rounds = len(run.history) - 1
     assert f"The budget is epsilon 3; the run ends there, after {rounds} of 20 rounds" in statement(run_plan).guarantee
     assert account(SelfComposed(GaussianEvent(4.0), rounds)).epsilon <= 3.0 < account(SelfComposed(GaussianEvent(4.0), rounds + 1)).epsilon  # fmt: skip
@@ -288,7 +288,7 @@ def test_revealed_cohort_gets_no_amplification() -> None:
 @pytest.mark.slow
 def test_only_server_learns_cohort() -> None:
     run_plan = plan(PrivacyBudget(8.0, population=10), hs.clip(1.0) | hs.mean(), rounds=12, cohort=1, deadline=5.0)
-    run = hs.simulate(run_plan, TEN_CLIENTS, record=tuple(TEN_CLIENTS.names)).raise_if_failed()
+    run = hs.simulate(run_plan, TEN_CLIENTS, record=tuple(TEN_CLIENTS.names))
     cohorts = [{name for name in TEN_CLIENTS.names if any(task.round == r for task in run.view(name).of(TrainTask))} for r in range(1, 13)]  # type: ignore[attr-defined]  # fmt: skip
     public = [
         set(Poisson().draw(Key.root(run_plan.seed).child("server/cohort", r), TEN_CLIENTS.names, 1))
@@ -307,10 +307,10 @@ def test_quorum_and_skipped_rounds_do_not_leak_cohort() -> None:
     """Colluding clients know whether they were sampled, so the cohort size would reveal whether the victim was."""
     run_plan = plan(None, NOISED, rounds=4, cohort=5, sampling=Poisson(), missed_quorum="skip", deadline=5.0)
     faults = FaultPlan(crashes=tuple(Crash(name, 0.0) for name in TEN_CLIENTS.names[1:]))
-    run = hs.simulate(run_plan, TEN_CLIENTS, faults=faults, record=("client-0",)).raise_if_failed()
+    run = hs.simulate(run_plan, TEN_CLIENTS, faults=faults, record=("client-0",))
     models = [record.metrics["test_loss"] for record in run.history]
     assert len(set(models)) == len(models) > 1
-    run = hs.simulate(run_plan, TEN_CLIENTS, record=tuple(TEN_CLIENTS.names)).raise_if_failed()
+    run = hs.simulate(run_plan, TEN_CLIENTS, record=tuple(TEN_CLIENTS.names))
     tasks = [task for name in TEN_CLIENTS.names for task in run.view(name).of(TrainTask)]
     assert {task.quorum for task in tasks} == {1}  # type: ignore[attr-defined]
     assert not any(record.invited or record.verdicts for record in run.history)

@@ -124,7 +124,7 @@ def test_summary_prints_epsilon_without_a_budget(unit):
         learner = hs.learners.Softmax(batch_size=100, dp_sgd=hs.learners.DPSGDConfig(5.0))
         plan = hs.Plan(hs.FedAvg(rounds=2, cohort=4), learner)
 
-    summary = hs.simulate(plan, data).raise_if_failed().summary()
+    summary = hs.simulate(plan, data).summary()
 
     # Both plans are two Gaussian mechanisms without sampling, whose delta has a closed form (Balle and Wang 2018).
     mu = math.sqrt(2) / 5.0
@@ -139,7 +139,7 @@ def test_summary_prints_the_epsilon_of_a_protocols_own_noise():
         query=Statistics(columns=("age",), low=(0.0,), high=(100.0,)), record_level_dp=RecordLevelDP(epsilon=1.5)
     )
 
-    summary = hs.simulate(hs.Plan(analysis), data).raise_if_failed().summary()
+    summary = hs.simulate(hs.Plan(analysis), data).summary()
 
     assert re.search(r"epsilon +1\.5000 for the whole plan", summary)
 

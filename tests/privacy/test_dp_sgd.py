@@ -129,7 +129,7 @@ def test_rejects_cross_row_preprocessing(option: str, tmp_path: Path, monkeypatc
     remedies = {"standardize=party": "remove it, and give each", "missing=mean": "give every numeric column a fill"}
     remedy = remedies.get(option, "remove it, or take the")
     for use in (
-        lambda: hs.simulate(plan).raise_if_failed(),
+        lambda: hs.simulate(plan),
         lambda: explanation(plan),
         lambda: fit_key(FakeParty("0", data=shard), plan.learner, 1),
     ):
@@ -150,10 +150,10 @@ def test_default_imputation_is_rejected_as_a_default_and_its_remedies_work(remed
     # The table is complete, but the outcome must not depend on that, or one row with a gap would change it.
     plan_file.write_text(text)
     with pytest.raises(ConfigError, match=r"any gap in a numeric column .*by default.*range.*\[preparation\]"):
-        hs.simulate(hs.Plan.load(plan_file)).raise_if_failed()
+        hs.simulate(hs.Plan.load(plan_file))
 
     plan_file.write_text(text + remedy)
-    hs.simulate(hs.Plan.load(plan_file)).raise_if_failed()
+    hs.simulate(hs.Plan.load(plan_file))
 
 
 def test_node_rejects_cross_row_preprocessing(tmp_path: Path) -> None:
@@ -295,7 +295,7 @@ def test_example_budget_passes_conformance_checks() -> None:
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=4), Softmax(batch_size=500), privacy=PrivacyBudget(3.0, unit="example"))
     laws.survives_state_loss(plan, data)
     laws.resumes_identically(plan, data)
-    tasks = hs.simulate(plan, data, record=("client-0",)).raise_if_failed().view("client-0").of(TrainTask)
+    tasks = hs.simulate(plan, data, record=("client-0",)).view("client-0").of(TrainTask)
     assert len(tasks) == 3
 
 

@@ -64,9 +64,7 @@ def train(name, private, start=None, data=None, **options):
     )
     inputs = None if named or start is None else {"model": start}
     folder = name and f"runs/{name}"
-    return hs.simulate(
-        plan, data or make_data(), inputs=inputs, folder=folder, progress=False, **options
-    ).raise_if_failed()
+    return hs.simulate(plan, data or make_data(), inputs=inputs, folder=folder, progress=False, **options)
 
 
 def read_guarantee(folder):
@@ -107,14 +105,12 @@ def test_feature_selection_voids_or_composes_with_label_dp(epsilon, expected):
     guest = hs.data.arrays(x[:, :1], (x[:, 1] > 0).astype(int), ids=np.arange(60))
     host = hs.data.arrays(x[:, 1:], None, ids=np.arange(60))
     data = {"guest": hs.data.Columns({"guest": guest}), "host": hs.data.Columns({"shop": host})}
-    hs.simulate(
-        hs.Plan(FeatureSelection(security_level="toy", label_epsilon=epsilon)), data, folder="runs/selection"
-    ).raise_if_failed()
+    hs.simulate(hs.Plan(FeatureSelection(security_level="toy", label_epsilon=epsilon)), data, folder="runs/selection")
     plan = hs.Plan(
         SecureBoost(trees=GradientBoosting(rounds=1), label_epsilon=2.0, security_level="toy"),
         inputs={"columns": "run:selection"},
     )
-    run = hs.simulate(plan, data).raise_if_failed()
+    run = hs.simulate(plan, data)
     assert expected in run.summary()
 
 
@@ -159,9 +155,9 @@ def test_run_on_arrays_recognizes_an_ancestor_that_read_them_lazily(rows, voided
         return hs.data.load(samples).partition(hs.data.IID(), parties=2)
 
     protocol, learner = hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=lambda: torch.nn.Linear(2, 2))
-    pilot = hs.simulate(hs.Plan(protocol, learner), load(40).lazy, workers=1).raise_if_failed()
+    pilot = hs.simulate(hs.Plan(protocol, learner), load(40).lazy, workers=1)
     private = hs.Plan(protocol, learner, privacy=PrivacyBudget(epsilon=2.0, unit="example"))
-    second = hs.simulate(private, load(rows), inputs={"model": pilot}, workers=1).raise_if_failed()
+    second = hs.simulate(private, load(rows), inputs={"model": pilot}, workers=1)
     assert ("void: the model has no example-level DP guarantee" in second.summary()) == voided
 
 
@@ -292,7 +288,7 @@ def test_search_composes_in_its_trials_and_its_best_plan():
 @pytest.mark.slow
 def test_unlearning_composes_with_the_original_run():
     Path("plan.toml").write_text(PLAN.replace("cohort = 3", "cohort = 4\nquorum = 0.5") + BUDGET)
-    hs.simulate("plan.toml", folder="runs/all", progress=False).raise_if_failed()
+    hs.simulate("plan.toml", folder="runs/all", progress=False)
     result = unlearn_party(Path("runs/all"), "client-1", out=Path("runs/without"))
     assert read_guarantee("runs/without").epsilon == 4.0 and "composed with run all" in result.run.summary()
 

@@ -17,7 +17,7 @@ CAVEAT = "so its model is not private"
 def rehearse(folder, **settings):
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3, quorum=1.0), hs.learners.Softmax(), seed=1, **settings)
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=3)
-    return hs.simulate(plan, data, folder=folder, progress=False).raise_if_failed()
+    return hs.simulate(plan, data, folder=folder, progress=False)
 
 
 @pytest.mark.parametrize("unit", ["example", "client"])

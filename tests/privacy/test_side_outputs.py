@@ -160,7 +160,7 @@ def test_clipped_query_answers_and_says_so():
     plan = hs.Plan(
         Analysis(query=Histogram("a", (9.0,))), aggregation=hs.clip(6.0) | hs.skellam(0.001) | hs.secure_sum()
     )
-    answer = hs.simulate(plan, make_data(None, parties=4)).raise_if_failed().results["server"]
+    answer = hs.simulate(plan, make_data(None, parties=4)).results["server"]
     assert answer.notes["each party's sums are clipped to L2 norm"] == 6.0
     assert np.nansum(answer.columns["count"]) == pytest.approx(4 * 6, abs=0.5)
 

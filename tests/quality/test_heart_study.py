@@ -23,7 +23,7 @@ def simulate_exactly(plan_file):
     plan = replace(plan, protocol=replace(plan.protocol, min_rows=1))
     node = Path(plan_file).with_name("node.toml")
     node.write_text("policy = { min_rows = 1, per_site_output = true }")
-    answer = hs.simulate(plan, node=node, progress=False).raise_if_failed().results["server"]
+    answer = hs.simulate(plan, node=node, progress=False).results["server"]
     assert not answer.sentences
     return plan, answer.tables
 

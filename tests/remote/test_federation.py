@@ -23,9 +23,7 @@ PLAN = hs.Plan(hs.FedAvg(rounds=3, cohort=2), hs.learners.Softmax(batch_size=100
 
 def simulate(plan: hs.Plan, folder: Path, **options: Any) -> hs.Run:
     data = hs.data.load(f"csv:{folder}/node-[01].csv?target=grade&threshold=0")
-    return hs.simulate(
-        plan, data.partition(hs.data.ByColumn("file"), test=0.0), progress=False, **options
-    ).raise_if_failed()
+    return hs.simulate(plan, data.partition(hs.data.ByColumn("file"), test=0.0), progress=False, **options)
 
 
 class Recorder:

@@ -50,4 +50,4 @@ def analyze(name: str, folder: Path) -> Any:
     sick = (rng.normal(age + 4 * sex, 10) > 52).astype(np.int64)
     data = hs.data.arrays(x, sick, features=[*COLUMNS, "sex", "months"]).partition(hs.data.IID(), parties=3)
     plan = hs.Plan(queries.Analysis(query=QUERIES[name][0]), aggregation=hs.clip(1.0) | hs.secure_sum(), name=name)
-    return hs.simulate(plan, data, folder=folder, progress=False).raise_if_failed().results["server"]
+    return hs.simulate(plan, data, folder=folder, progress=False).results["server"]

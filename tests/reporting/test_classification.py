@@ -57,7 +57,7 @@ def check(result: Classification, learner: Any, params: Any, test: Examples) -> 
 @pytest.mark.parametrize("classes", [2, 4])
 def test_simulation_matches_scikit_learn(tmp_path: Path, classes: int) -> None:
     data, plan = make_data(classes), hs.Plan(hs.FedAvg(rounds=3, cohort=3), POOLED)
-    run = hs.simulate(plan, data, folder=tmp_path, progress=False).raise_if_failed()
+    run = hs.simulate(plan, data, folder=tmp_path, progress=False)
     central, pooled = read_results(hs.read_run(tmp_path).status)
     assert (central.source, pooled.source) == ("central", "parties")
     for result in (central, pooled):  # the central test set is the union of the parties'

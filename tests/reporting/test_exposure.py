@@ -21,7 +21,7 @@ def logistic(formula, **settings):
 
 def simulate(folder, analyses, exposure="treated", frame=PATIENTS, min_rows=1, **settings):
     plan = make_plan(an.Study(analyses, exposure=exposure), min_rows=min_rows, **settings)
-    hs.simulate(plan, load(frame), folder=folder, replace=True, progress=False).raise_if_failed()
+    hs.simulate(plan, load(frame), folder=folder, replace=True, progress=False)
     return [tabulate_panel(panel) for panel in list_panels(read_run(folder))]
 
 

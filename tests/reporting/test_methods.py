@@ -30,7 +30,7 @@ def simulate(folder: Path, query: queries.Query, *, secure: bool = True, **setti
 
     aggregation = hs.clip(1.0) | hs.secure_sum() if secure else hs.mean()
     plan = hs.Plan(queries.Analysis(query=query, **settings), aggregation=aggregation, cohort={"adults": "age >= 45"})
-    hs.simulate(plan, data, folder=folder, replace=True, progress=False).raise_if_failed()
+    hs.simulate(plan, data, folder=folder, replace=True, progress=False)
     return (folder / "answer" / "methods.txt").read_text(encoding="utf-8")
 
 

@@ -37,7 +37,7 @@ def write_plan(folder, target, learner, rounds=8):
 
 
 def simulate(folder, target, learner, rounds=8, **settings):
-    return hs.simulate(write_plan(folder, target, learner, rounds), folder=folder / "run", **settings).raise_if_failed()
+    return hs.simulate(write_plan(folder, target, learner, rounds), folder=folder / "run", **settings)
 
 
 def predict_held_out(run):

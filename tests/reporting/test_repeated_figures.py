@@ -23,12 +23,12 @@ def test_survival_run_has_a_central_c_index_only_with_a_separate_test_set(tmp_pa
     plan = hs.Plan(build_protocol("boosting", 3), hs.learners.BoostedTrees(loss="cox", metrics=["auto"]))
     data = hs.data.from_parties({f"site{index}": (X[index:450:3], TIMES[index:450:3]) for index in range(3)}, test=0.3)
 
-    run = hs.simulate(plan, data, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(plan, data, folder=tmp_path / "run")
     assert run.summary().count("C-index") == 1 and "central" not in run.summary()
     assert "central" not in " ".join(summarize_saved(read_run(run.folder)))
 
     separate = data.with_changes(central=Examples(data.x[:100].copy(), data.y[:100].copy()))
-    assert "on the central test set" in hs.simulate(plan, separate).raise_if_failed().summary()
+    assert "on the central test set" in hs.simulate(plan, separate).summary()
 
 
 @pytest.mark.parametrize(("source", "prefix"), [("parties", "party"), ("unseen", "party_unseen")])

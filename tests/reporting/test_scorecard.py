@@ -26,7 +26,7 @@ def make_tables():
 def card(tmp_path_factory):
     folder = tmp_path_factory.mktemp("card") / "run"
     plan = hs.Plan(MPCRegression(bands=4, scorecard=PointSettings()))
-    return hs.simulate(plan, make_tables(), folder=folder, progress=False).raise_if_failed()
+    return hs.simulate(plan, make_tables(), folder=folder, progress=False)
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def test_each_party_sees_only_its_own_table(simulated, tmp_path):
 
 def test_prediction_shows_the_stability_of_the_score(card, tmp_path):
     plan = hs.Plan(JointPrediction(stability=True), inputs={"model": "run:card"})
-    hs.simulate(plan, make_tables(), inputs={"model": card}, folder=tmp_path / "run").raise_if_failed()
+    hs.simulate(plan, make_tables(), inputs={"model": card}, folder=tmp_path / "run")
 
     text = read_words(report(tmp_path / "run"))
 

@@ -150,7 +150,7 @@ def test_simulated_report_in_every_state(tmp_path: Path, kind: str) -> None:
 @pytest.mark.slow
 def test_only_contributors_are_named(tmp_path: Path) -> None:
     plan = hs.plan.parse(PLANS["horizontal"].format(rounds=1).replace("cohort = 3", "cohort = 2") + UNUSED, {})[0]
-    run = hs.simulate(plan, folder=tmp_path, progress=False).raise_if_failed()
+    run = hs.simulate(plan, folder=tmp_path, progress=False)
     (idle,) = {f"client-{index}" for index in range(3)} - {*run.history[1].invited}
     words, card = summarize(report(tmp_path)), model_card(hs.read_run(tmp_path))
     assert "2 of 3 sites contributed updates" in words and "Data sklearn:wine" in words and "Classes class_0" in words

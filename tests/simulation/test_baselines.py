@@ -21,7 +21,7 @@ def test_vertical_baseline_uses_guest_features_only(tmp_path: Path) -> None:
     shop = hs.data.arrays(x[:, 1:], None, ids=ids)
     trees = GradientBoosting(rounds=1, max_depth=1)
     plan = hs.Plan(hs.vertical.SecureBoost(trees=trees, security_level="toy"))
-    run = hs.simulate(plan, {"guest": bank, "host": shop}, baselines=True, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(plan, {"guest": bank, "host": shop}, baselines=True, folder=tmp_path / "run")
     guest_only = run.baselines["guest alone"]
     assert run.metrics["test_roc_auc"] > 0.9 > 0.7 > guest_only["roc_auc"]
     assert guest_only.keys() == {name.removeprefix("test_") for name in run.metrics if name.startswith("test_")}
@@ -42,7 +42,7 @@ def test_guest_alone_needs_no_label_noise() -> None:
     def train_guest(label_epsilon: float | None) -> dict[str, float]:
         trees = GradientBoosting(rounds=1, max_depth=1)
         plan = hs.Plan(hs.vertical.SecureBoost(trees=trees, security_level="toy", label_epsilon=label_epsilon))
-        return dict(hs.simulate(plan, tables, baselines=True).raise_if_failed().baselines["guest alone"])
+        return dict(hs.simulate(plan, tables, baselines=True).baselines["guest alone"])
 
     assert train_guest(0.2) == pytest.approx(train_guest(None))
 
@@ -59,6 +59,6 @@ def test_federated_trees_match_central_baseline() -> None:
     parties = {name: (x := rng.normal(size=(60, 2)), (x.sum(axis=1) > 0).astype(int)) for name in ("a", "b", "c")}
     lossless = hs.FederatedGBDT(rounds=2, propose_trees=False)
     plan = hs.Plan(lossless, hs.learners.BoostedTrees(max_depth=2), hs.clip(1.0) | hs.secure_sum())
-    run = hs.simulate(plan, hs.data.from_parties(parties), baselines=True).raise_if_failed()
+    run = hs.simulate(plan, hs.data.from_parties(parties), baselines=True)
     assert run.baselines["central"]["loss"] == pytest.approx(run.metrics["test_loss"], rel=1e-5)
     assert run.baselines["local only"]["loss"] > run.metrics["test_loss"]

@@ -33,7 +33,7 @@ def make_parties(parties=3, rows=60, features=3, shared=True):
 
 
 def simulate(protocol, data, learner=SOFTMAX, *aggregation, **options):
-    return hs.simulate(hs.Plan(protocol, learner, *aggregation), data, baselines=True, **options).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol, learner, *aggregation), data, baselines=True, **options)
 
 
 def score_accuracy(learner, params, test):
@@ -218,7 +218,7 @@ def test_interrupted_baselines_resume_and_extension_drops_stale_gains(tmp_path):
     resumed = simulate(protocol, data, folder=tmp_path, resume=True)
     assert resumed.gains == hs.read_run(tmp_path).gains == simulate(protocol, data).gains
 
-    hs.simulate(hs.Plan(replace(protocol, rounds=3), SOFTMAX), data, folder=tmp_path, resume=True).raise_if_failed()
+    hs.simulate(hs.Plan(replace(protocol, rounds=3), SOFTMAX), data, folder=tmp_path, resume=True)
     assert hs.read_run(tmp_path).gains is None
 
 

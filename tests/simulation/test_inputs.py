@@ -26,7 +26,7 @@ LEARNER = Softmax(batch_size=8, optimizer=SGD(0.05))
 
 def train(folder: Path | None = None, protocol: Any = None, **parts: Any) -> hansa.Run:
     plan = Plan(protocol or FedAvg(rounds=2, cohort=4, evaluation=NO_PARTY_EVALUATION), LEARNER, name="first", **parts)
-    return hansa.simulate(plan, iris(), folder=folder).raise_if_failed()
+    return hansa.simulate(plan, iris(), folder=folder)
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def train(folder: Path | None = None, protocol: Any = None, **parts: Any) -> han
 def test_run_starts_from_earlier_model(protocol: Any) -> None:
     first = train()
     assert first.params is not None
-    second = hansa.simulate(Plan(protocol, LEARNER, seed=3), iris(), inputs={"model": first}).raise_if_failed()
+    second = hansa.simulate(Plan(protocol, LEARNER, seed=3), iris(), inputs={"model": first})
     assert second.history[0].metrics["test_loss"] == first.history[-1].metrics["test_loss"]
 
 
@@ -62,8 +62,8 @@ def test_input_name_resolves_to_newest_run_folder(tmp_path: Path) -> None:
     *_, newest = [train(tmp_path / f"first-{number}", seed=number) for number in (1, 2, 10)]
     plan = Plan(FedAvg(rounds=1, cohort=4, evaluation=NO_PARTY_EVALUATION), LEARNER, inputs={"model": "run:first"})
     assert Plan(plan.protocol, LEARNER).digest != plan.digest
-    by_name = hansa.simulate(plan, iris(), folder=tmp_path / "second").raise_if_failed()
-    by_value = hansa.simulate(plan, iris(), inputs={"model": newest}).raise_if_failed()
+    by_name = hansa.simulate(plan, iris(), folder=tmp_path / "second")
+    by_value = hansa.simulate(plan, iris(), inputs={"model": newest})
     assert by_name.params is not None and by_value.params is not None
     np.testing.assert_array_equal(by_name.params.flat, by_value.params.flat)
 
@@ -74,7 +74,7 @@ def test_failed_run_is_not_used_as_input(tmp_path: Path) -> None:
     broken = Plan(FedAvg(rounds=2, cohort=4), Softmax(batch_size=8, optimizer=SGD(1e300)), name="first")
     assert try_simulate(broken, iris(), folder=tmp_path / "first-2").status == "failed"
     plan = Plan(FedAvg(rounds=1, cohort=4, evaluation=NO_PARTY_EVALUATION), LEARNER, inputs={"model": "run:first"})
-    second = hansa.simulate(plan, iris(), folder=tmp_path / "second").raise_if_failed()
+    second = hansa.simulate(plan, iris(), folder=tmp_path / "second")
     assert second.history[0].metrics["test_loss"] == completed.history[-1].metrics["test_loss"]
     pinned = Plan(FedAvg(rounds=1, cohort=4), LEARNER, inputs={"model": "run:first-2"})
     with pytest.raises(ConfigError, match=r"no run called 'first-2' in .* is complete"):

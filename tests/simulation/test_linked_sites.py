@@ -35,7 +35,7 @@ def mean_until(day):
 def ask(data, **variables):
     analysis = Analysis(query=Statistics(columns=tuple(variables)))
     plan = hs.Plan(analysis, aggregation=hs.secure_sum(), variables=variables, data=data)
-    return hs.simulate(plan, progress=False).raise_if_failed().results["server"].to_pandas()
+    return hs.simulate(plan, progress=False).results["server"].to_pandas()
 
 
 def test_a_window_that_adds_one_person_is_left_out(tmp_path):

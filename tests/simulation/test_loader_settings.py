@@ -54,7 +54,7 @@ def test_setting_that_does_not_apply_is_reported(protocol, settings, is_plain, e
 def test_simulation_warns():
     data = hs.data.from_parties({"north": make_loader(is_plain=True)})
     with pytest.warns(UserWarning, match="discards its batch size"):
-        hs.simulate(hs.Plan(NEEDS_ARRAYS, make_learner()), data).raise_if_failed()
+        hs.simulate(hs.Plan(NEEDS_ARRAYS, make_learner()), data)
 
 
 def test_batch_size_of_the_algorithm_replaces_that_of_the_loader():

@@ -86,7 +86,7 @@ class MaliciousFedAvg(Protocol):
 def test_malicious_client_cannot_stop_run_or_read_updates(program: Any, refused: Any, failures: int) -> None:
     data = federation()
     first = data.names[0]
-    run = hs.simulate(hs.Plan(MaliciousFedAvg(program), hs.learners.Softmax()), data, record=(first,)).raise_if_failed()
+    run = hs.simulate(hs.Plan(MaliciousFedAvg(program), hs.learners.Softmax()), data, record=(first,))
     assert len(run.history) == ROUNDS + 1
     assert all(record.metrics["contributors"] == PARTIES - 1 for record in run.history[1:])
     assert run.refused == refused

@@ -70,7 +70,7 @@ def no_gc() -> Iterator[None]:
 def run(learner: Any, *aggregation: Any, **settings: Any) -> hs.Run:
     data = hs.data.arrays(np.zeros((60, 2), np.float32), np.zeros(60, np.int64)).partition(hs.data.IID(), parties=30)
     protocol = hs.FedAvg(rounds=5, cohort=30, evaluation=hs.Evaluation(every=0, parties=0))
-    return hs.simulate(hs.Plan(protocol, learner, *aggregation), data, **settings).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol, learner, *aggregation), data, **settings)
 
 
 @pytest.mark.usefixtures("no_gc")

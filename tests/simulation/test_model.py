@@ -39,7 +39,7 @@ class MixedTensors(nn.Module):
 
 
 def run(learner: Any, **changes: Any) -> hs.Run:
-    return hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=4), learner), iris(), **changes).raise_if_failed()
+    return hs.simulate(hs.Plan(hs.FedAvg(rounds=3, cohort=4), learner), iris(), **changes)
 
 
 def accuracy(predictions: Any) -> float:

@@ -127,7 +127,7 @@ def test_cohort_that_leaves_out_one_person_raises_no_warning():
 def test_obstacles_are_all_named_and_do_not_stop_training(tmp_path):
     node = write_node(tmp_path, 'max_rounds = 1\nrequire_stages = ["secure_sum"]\nmin_rows = 30')
     plan = make_training(aggregation=hs.mean(), cohort={"adults": "age >= 18"})
-    run = hs.simulate(plan, hs.data.load(make_tables(west=20)), node=node).raise_if_failed()
+    run = hs.simulate(plan, hs.data.load(make_tables(west=20)), node=node)
 
     assert "refuse" in run.rehearsal[0]
     assert find_line(run, "refused: [policy] max_rounds") and find_line(run, "refused: [policy] require_stages")
@@ -156,7 +156,7 @@ def test_quorum_that_the_hub_raises_is_no_obstacle(tmp_path):
 
 def test_research_run_has_no_rules_and_no_remark():
     pooled = hs.data.load(pd.concat(make_tables().values()), target="died")
-    run = hs.simulate(make_training(), pooled.partition(hs.data.IID(), parties=10)).raise_if_failed()
+    run = hs.simulate(make_training(), pooled.partition(hs.data.IID(), parties=10))
 
     assert run.checker is None and run.rehearsal == ()
 
@@ -186,7 +186,7 @@ def test_missing_or_invalid_file_is_rejected(tmp_path):
 def test_run_resumes_only_under_its_rules(tmp_path):
     arguments = {"plan": make_training(), "data": hs.data.load(make_tables()), "folder": tmp_path / "run"}
     hs.simulate(**arguments, node=write_node(tmp_path))
-    hs.simulate(**arguments, node=write_node(tmp_path), resume=True).raise_if_failed()
+    hs.simulate(**arguments, node=write_node(tmp_path), resume=True)
 
     with pytest.raises(ResumeError, match="min_rows"):
         hs.simulate(**arguments, node=write_node(tmp_path, "min_rows = 6"), resume=True)
@@ -229,7 +229,7 @@ def test_sites_whose_columns_are_only_numbered_train_the_model_of_named_columns(
     named = {site: table.rename(columns={"0": "x", "1": "y", "2": "z"}) for site, table in tables.items()}
     plan = make_training(preparation={"split_key": "none"})
 
-    run = hs.simulate(plan, hs.data.load(tables)).raise_if_failed()
+    run = hs.simulate(plan, hs.data.load(tables))
     expected = hs.simulate(plan, hs.data.load(named))
 
     np.testing.assert_allclose(run.params.flat, expected.params.flat)

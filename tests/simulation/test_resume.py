@@ -65,7 +65,7 @@ def test_adding_rounds_to_a_private_run_is_rejected_because_of_its_budget(unit: 
         return hs.Plan(hs.FedAvg(rounds=rounds, cohort=3), hs.learners.Softmax(), privacy=budget)
 
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=3)
-    hs.simulate(make_plan(1), data, folder=tmp_path / "first").raise_if_failed()
+    hs.simulate(make_plan(1), data, folder=tmp_path / "first")
 
     expected = r'privacy budget that is divided among its original rounds,.*model = "run:first" under \[inputs\].*budget then adds'
     with pytest.raises(ResumeError, match=expected):
@@ -128,7 +128,7 @@ def test_checkpoint_holds_model_larger_than_frame_body_limit(
         # A slow device, which may be the server, needs a minute to send this model. Otherwise, no round would count.
         case = replace(case, settings={**case.settings, "deadline": 300.0})
     wide = hs.learners.MLP(hidden=(2000,), optimizer=hs.SGD(0.3), batch_size=5)
-    uninterrupted = hs.simulate(case.plan(wide), federation(), seed=3, **case.changes).raise_if_failed()
+    uninterrupted = hs.simulate(case.plan(wide), federation(), seed=3, **case.changes)
     assert uninterrupted.params is not None and uninterrupted.params.flat.nbytes > 50_000
 
     def interrupt(record: RoundRecord) -> None:

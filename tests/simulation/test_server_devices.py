@@ -17,7 +17,7 @@ PHONE = Device(examples_per_second=4.0)
 
 
 def simulate(protocol, devices):
-    return hs.simulate(hs.Plan(protocol, LeastSquares(epochs=1)), DATA, devices=devices).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol, LeastSquares(epochs=1)), DATA, devices=devices)
 
 
 @pytest.mark.parametrize("protocol", [FEDAVG, hs.FedBuff(rounds=2, concurrency=4, buffer_size=2)])

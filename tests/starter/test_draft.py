@@ -98,7 +98,7 @@ def test_untidy_tables_train_and_no_value_but_the_classes_enters_the_plan():
     assert plan.preparation["split_by"] == "group:patient_id"
     assert "extra" not in plan.features
 
-    run = hs.simulate(plan).raise_if_failed()
+    run = hs.simulate(plan)
     assert np.mean(run.predict("sites/south.csv") == frames["south"]["outcome"]) > 0.9
 
 
@@ -192,7 +192,7 @@ def test_command_frames_and_other_formats_agree(capsys):
         preparation = hs.starter_plan(tables, "outcome").preparation
         assert {**preparation, "positive_class": "secret well"} == plan.preparation  # one site's rarer class may differ
 
-    from_frames = hs.simulate(shorten(hs.starter_plan(frames, "outcome")), hs.data.load(frames)).raise_if_failed()
+    from_frames = hs.simulate(shorten(hs.starter_plan(frames, "outcome")), hs.data.load(frames))
     assert from_frames.metrics == pytest.approx(hs.simulate(shorten(plan)).metrics, nan_ok=True)
 
 
@@ -224,7 +224,7 @@ def test_private_plan_runs_unedited_and_a_codebook_saves_its_setup():
     assert plan.hides_rows
     assert hs.starter_plan("sites/*.csv", "outcome", private=True).digest == plan.digest
 
-    run = hs.simulate(plan).raise_if_failed()
+    run = hs.simulate(plan)
     assert run.metrics["test_accuracy"] > 0.7
     assert hs.starter_plan("sites/*.csv", "outcome", private=True, codebook=run.plan.codebook).private_setup is None
 
@@ -240,7 +240,7 @@ def test_person_identifier_may_have_gaps_or_repeat_at_one_site_only():
 @pytest.mark.parametrize("name", ["patient_id", "icd", "admitted"])
 def test_plan_from_one_file_simulates(name):
     write_sites(**{name: COLUMNS[name][0]}, outcome=DOSE)
-    hs.simulate(shorten(hs.starter_plan("sites/north.csv", "outcome"))).raise_if_failed()
+    hs.simulate(shorten(hs.starter_plan("sites/north.csv", "outcome")))
 
 
 @pytest.mark.slow

@@ -158,7 +158,7 @@ def test_each_offered_learner_trains_and_predicts_from_raw_rows(tmp_path, learne
         text = text.replace('"boosting"', '"fedavg"').replace("boosted_trees", learner)
     (tmp_path / "plan.toml").write_text(text, encoding="utf-8")
 
-    run = hs.simulate(hs.Plan.load(tmp_path / "plan.toml")).raise_if_failed()
+    run = hs.simulate(hs.Plan.load(tmp_path / "plan.toml"))
     assert not [line for line in run.rehearsal if line.startswith(("refused", "stopped"))]
     with pytest.warns(UserWarning, match="lacks 'lactate', 'ward'"):
         assert r2_score(frames["west"]["load"], run.predict(tmp_path / "west.csv")) > 0.8
@@ -181,7 +181,7 @@ def test_private_plan_needs_only_the_codebook_of_the_tables_own_columns(optional
     assert plan.optional_columns == tuple(optional)
     assert "taken at_hour" in plan.features
 
-    run = hs.simulate(plan, hs.data.load(frames)).raise_if_failed()
+    run = hs.simulate(plan, hs.data.load(frames))
     assert not [line for line in run.rehearsal if line.startswith(("refused", "stopped"))]
 
 
@@ -198,7 +198,7 @@ def test_site_predicts_without_an_optional_column_that_is_declared_categorical(t
 
     plan = hs.starter_plan(f"{tmp_path}/*.csv", "load")
     changes = {table: {**getattr(plan, table), **entries} for table, entries in declaration.items()}
-    run = hs.simulate(replace(plan, protocol=replace(plan.protocol, rounds=10), **changes)).raise_if_failed()
+    run = hs.simulate(replace(plan, protocol=replace(plan.protocol, rounds=10), **changes))
 
     with pytest.warns(UserWarning, match="lacks 'ward'"):
         assert len(run.predict(tmp_path / "west.csv")) == ROWS

@@ -88,7 +88,7 @@ def test_unedited_plan_trains_on_the_images_alone_and_keeps_patients_together(la
         distances = np.linalg.norm(shard.test.x[:, None] - shard.train.x, axis=2)
         assert distances.min() > 0.2
 
-    (assessment,) = hs.simulate(plan, progress=False).raise_if_failed().assessments
+    (assessment,) = hs.simulate(plan, progress=False).assessments
     low, high = assessment.interval
     assert low < 0.5 < high
 
@@ -129,7 +129,7 @@ def start_with_findings(add_columns, targets, **options):
 
     plan = hs.starter_plan("*.csv", targets, **options)
     assert list(plan.features) == ["size", "fluid"]
-    return hs.simulate(plan, progress=False).raise_if_failed().artifact().predict_proba(table), truth
+    return hs.simulate(plan, progress=False).artifact().predict_proba(table), truth
 
 
 def as_in_reports(truth):
@@ -170,7 +170,7 @@ def test_no_means_absent_although_the_starter_has_seen_only_yes_and_empty_cells(
     sample.assign(mass=["yes", "no", None] * 20).to_csv("site.csv", index=False)
     data = hs.data.load("csv:site.csv", target="edema", missing="mean").partition(hs.data.IID(), parties=2)
     plan = hs.Plan(Analysis(query=Statistics(("mass",))), variables=variables)
-    answer = hs.simulate(plan, data).raise_if_failed().results["server"]
+    answer = hs.simulate(plan, data).results["server"]
     assert answer["mean"]["mass"] == pytest.approx(1 / 3)
 
 

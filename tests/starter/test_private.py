@@ -27,7 +27,7 @@ def test_an_outcome_that_no_site_could_name_trains(tmp_path):
     plan = start(tmp_path, table.assign(outcome=np.where(risk > 5.5, "died", "survived")), "outcome", sites=6)
     assert isinstance(plan.learner, hs.learners.Softmax) and plan.preparation["positive_class"] == "died"
 
-    run = hs.simulate(plan, progress=False).raise_if_failed()
+    run = hs.simulate(plan, progress=False)
     new, new_risk = draw(5000, seed=1)
     scores = run.artifact().predict_proba(new)["died"]
     assert np.corrcoef(pd.Series(scores).rank(), new_risk.rank())[0, 1] > 0.4
@@ -61,12 +61,12 @@ def test_dates_may_be_empty_at_a_site(tmp_path, private):
     table = table.assign(operated=np.where(has_date, dates.strftime("%Y-%m-%d"), ""), outcome=risk > 0)
     plan = start(tmp_path, table, "outcome", private=private)
 
-    run = hs.simulate(plan, progress=False).raise_if_failed()
+    run = hs.simulate(plan, progress=False)
     assert len(run.predict(table.drop(columns="outcome"))) == len(table)
 
     table[::3].assign(operated=20210113 + table.index[::3] % 9).to_csv(tmp_path / "site0.csv", index=False)
     with pytest.raises(DataError, match="dates"):
-        hs.simulate(plan, progress=False).raise_if_failed()
+        hs.simulate(plan, progress=False)
 
 
 def test_rehearsal_says_by_how_much_the_amounts_are_too_low(tmp_path):

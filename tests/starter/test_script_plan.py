@@ -50,7 +50,7 @@ def write_plan(text=LOOP, file="plan.toml", data=("sites/*.txt",), **options):
 @pytest.mark.parametrize("file", ["plan.toml", "project/plan.toml", "plans/new/first.toml"])
 def test_unedited_plan_finds_the_pooled_mean_through_a_secure_sum(file):
     plan = write_plan(file=file)
-    run = hs.simulate(file).raise_if_failed()
+    run = hs.simulate(file)
 
     pooled = np.concatenate(list(ROWS.values()))
     assert plan.aggregation.is_secure
@@ -238,4 +238,4 @@ def test_script_gets_the_rounds_after_the_user_has_changed_them():
     write_plan(parsing + LOOP.replace("= rows.mean()", "= args.epochs"))
     Path("plan.toml").write_text(Path("plan.toml").read_text().replace("rounds = 6", "rounds = 2"))
 
-    assert hs.simulate("plan.toml").raise_if_failed().params.flat == pytest.approx([2], abs=1e-5)
+    assert hs.simulate("plan.toml").params.flat == pytest.approx([2], abs=1e-5)

@@ -49,7 +49,7 @@ def simulate(text, path="plan.toml"):
         protocol["security_level"] = "toy"
 
     Path(path).write_text(hs.plan.to_toml(tables))
-    return hs.simulate(hs.Plan.load(path)).raise_if_failed().metrics
+    return hs.simulate(hs.Plan.load(path)).metrics
 
 
 @pytest.mark.parametrize("given", [["partner.csv", "bank.csv"], ["*.csv"], ["*"], ["*.csv?ids=customer"]])

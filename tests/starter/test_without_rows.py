@@ -96,6 +96,6 @@ def test_horizontal_linear_model_learns():
     for site in range(3):
         PEOPLE[site::3].to_csv(f"site-{site}.csv", index=False)
 
-    run = hs.simulate(hs.starter_plan("site-*.csv", "defaulted", model="linear"), progress=False).raise_if_failed()
+    run = hs.simulate(hs.starter_plan("site-*.csv", "defaulted", model="linear"), progress=False)
     assert isinstance(run.plan.learner, hs.learners.Softmax)
     assert run.metrics["party_roc_auc"] > 0.75

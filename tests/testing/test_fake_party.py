@@ -26,7 +26,7 @@ FEDAVG = hs.FedAvg(rounds=1, cohort=2, deadline=5.0, evaluation=hs.Evaluation(pa
 
 def test_fedavg_round_matches_simulation() -> None:
     timeline = Timeline()
-    run = hs.simulate(hs.Plan(timeline.watch(FEDAVG), LEARNER), DATA).raise_if_failed()
+    run = hs.simulate(hs.Plan(timeline.watch(FEDAVG), LEARNER), DATA)
     roles = FEDAVG.roles(LEARNER, mean())
 
     def clients(to: str, message: Message) -> Iterable[tuple[str, Message]]:

@@ -94,7 +94,7 @@ async def wait_forever(me: Party) -> None:
 
 
 def test_equals_oracle_detects_mismatch() -> None:
-    model = hs.simulate(make_plan(), DATA).raise_if_failed().params
+    model = hs.simulate(make_plan(), DATA).params
     assert model is not None
     laws.equals_oracle(make_plan(), DATA, model.flat)
     laws.equals_oracle(make_plan(), DATA, {"server": model.flat})

@@ -40,7 +40,7 @@ def derive(loans, accounts):
 
 def test_alignment_names_the_rows_of_the_whole_table():
     loans, accounts = make_people()
-    run = hs.simulate(hs.Plan(PROTOCOLS["psi"], cohort=COHORT), load(loans, accounts)).raise_if_failed()
+    run = hs.simulate(hs.Plan(PROTOCOLS["psi"], cohort=COHORT), load(loans, accounts))
 
     expected = loans.merge(accounts).query("income > -0.5 and tariff == 'post'").customer
     for party, table in (("guest", loans), ("host", accounts)):
@@ -59,7 +59,7 @@ def test_training_and_prediction_equal_those_on_prepared_tables(name):
 
     def predict(model, loans, accounts, **study):
         plan = hs.Plan(hs.vertical.JointPrediction(), inputs={"model": "run:model"}, **study)
-        run = hs.simulate(plan, load(loans, accounts), inputs={"model": model.raise_if_failed()}).raise_if_failed()
+        run = hs.simulate(plan, load(loans, accounts), inputs={"model": model.raise_if_failed()})
         return pd.DataFrame(run.results["guest"].table()).set_index("row").prediction
 
     # The training's cohort does not restrict a prediction, and the model computes its own variables.

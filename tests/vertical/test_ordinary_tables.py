@@ -60,7 +60,7 @@ name = "{protocol}"
 guest = "csv:bank.csv?ids=customer&target={target}"
 host = {{ partner = "csv:partner.csv?ids=customer" }}
 """)
-    return hs.simulate(folder / "plan.toml", progress=False).raise_if_failed()
+    return hs.simulate(folder / "plan.toml", progress=False)
 
 
 def split_as_in(run, table):

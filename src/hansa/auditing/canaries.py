@@ -167,7 +167,7 @@ def audit_run(
 
 def _score_canaries(plan: Plan, data: FederatedData, canaries: CanaryStage, names: list[str]) -> Array:
     """Train with the canaries, and return how far the model has moved in the direction of each."""
-    run = simulate(replace(plan, aggregation=canaries | plan.aggregation), data, progress=False).raise_if_failed()
+    run = simulate(replace(plan, aggregation=canaries | plan.aggregation), data, progress=False)
     if run.params is None:
         raise ConfigError("audit_run: this protocol ends without a model")
 

@@ -237,7 +237,7 @@ def _compute_confidences(observations: Sequence[_Observation], data: FederatedDa
 
 def _train_and_observe(plan: Plan, half: RandomHalf, parties: Sequence[int], max_cosines: int) -> _Observation:
     """Train on a half, and score the candidates, which are all training examples of ``parties``."""
-    params = simulate(plan, half.population, progress=False).raise_if_failed().params
+    params = simulate(plan, half.population, progress=False).params
     if params is None:
         raise ConfigError("audit_membership: this protocol ends without a model")
 

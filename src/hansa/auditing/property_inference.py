@@ -135,7 +135,7 @@ def _attack_final_models(plan: Plan, data: FederatedData, label: int, runs: int,
         if not has_all_examples[number]:
             population = TransformedData(data, partial(_halve_class, label, key.child("half", number)), resized=True)
 
-        params = simulate(reseeded, population, progress=False).raise_if_failed().params
+        params = simulate(reseeded, population, progress=False).params
         if params is None:
             raise ConfigError("audit_property: this protocol ends without a model")
         models.append(params.flat[: params.layout.trained])

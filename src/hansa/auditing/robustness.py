@@ -200,7 +200,7 @@ def audit_attacks(
         mean_plan = remove_defence(plans[mean_name])  # a privacy budget has added its stages to that plan
         plans[mean_name] = mean_plan
 
-    clean_runs = {name: simulate(variant, data, progress=False).raise_if_failed() for name, variant in plans.items()}
+    clean_runs = {name: simulate(variant, data, progress=False) for name, variant in plans.items()}
     metric = _select_metric(next(iter(clean_runs.values())))
     metric_name = parse_metric_name(metric).without_split
     if any(metric not in run.metrics for run in clean_runs.values()):
@@ -217,7 +217,7 @@ def audit_attacks(
     yield AttackOutcome("none", metric_name, clean_scores, omitted=omitted, omitted_defences=omitted_defences)
 
     if mean_name is None:
-        clean_mean = simulate(mean_plan, data, progress=False).raise_if_failed()
+        clean_mean = simulate(mean_plan, data, progress=False)
     else:
         clean_mean = clean_runs[mean_name]
 

@@ -94,7 +94,7 @@ def observe_first_round(plan: Plan, data: FederatedData, model: Params | None = 
 
     # Another model enters the run as an input, as if an earlier run had produced it.
     inputs = {} if model is None else {"model": ForgedRun({SERVER: AlteredModel(model)})}
-    run = simulate(one_round, data, inputs=inputs, record=(SERVER,), progress=False).raise_if_failed()
+    run = simulate(one_round, data, inputs=inputs, record=(SERVER,), progress=False)
 
     # The server's first saved state has the model that it sent.
     view = run.view(SERVER)

@@ -229,7 +229,7 @@ def _simulate_training(
     guest = by_role["guest"].shard(0).train
     host_shards = {name: by_role["host"].shard(index) for index, name in enumerate(by_role["host"].names)}
     hosts = {name: shard.train for name, shard in host_shards.items()}
-    run: Any = simulate(plan, data, record=("guest", *hosts), progress=False).raise_if_failed()
+    run: Any = simulate(plan, data, record=("guest", *hosts), progress=False)
 
     guest_part = run.results["guest"].own if isinstance(protocol, SecureBoost) else run.results["guest"]
     aligned = guest_part.alignment.sort_training_first()
@@ -508,7 +508,7 @@ def _attack_first_gradient(protocol: VerticalRegression, training: _Training, ba
         protocol, epochs=1, batch_size=None, test=test_fraction, align=align, optimizer=SGD(1.0), l1=0.0, l2=0.0
     )
     one_step_plan = replace(training.plan, protocol=one_step, data=None)
-    results: Any = simulate(one_step_plan, training.data, progress=False).raise_if_failed().results
+    results: Any = simulate(one_step_plan, training.data, progress=False).results
 
     def get_batch_rows(party: str) -> Array:
         rows: Array = results[party].alignment.sort_training_first()[:batch_size]
@@ -538,7 +538,7 @@ def _attack_first_gradient(protocol: VerticalRegression, training: _Training, ba
 def _predict_test_rows(training: _Training) -> Array:
     """Return the trained model's predictions for the test rows, from a run of ``joint_prediction``."""
     scoring = Plan(JointPrediction(), inputs={"model": "run:training"})
-    run = simulate(scoring, training.data, inputs={"model": training.run}, progress=False).raise_if_failed()
+    run = simulate(scoring, training.data, inputs={"model": training.run}, progress=False)
     predictions: Any = run.results["guest"]
 
     # The predictions cover all rows in another order, so look up the position of each test row.

@@ -67,7 +67,7 @@ def simulate_prediction(training: SavedRun, table: str, overrides: Sequence[str]
         ) from None
 
     model = read_earlier_run(plan, "model", training.folder, role_data={})
-    return simulate(plan, role_data, inputs={"model": model}, progress=False).raise_if_failed()
+    return simulate(plan, role_data, inputs={"model": model}, progress=False)
 
 
 def _select_unstored(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -40,7 +40,7 @@ def test_model_noise_has_prefix_sum_variance(noise: Any, variance: float | None,
     data = regression((8, 9, 7), features=FEATURES)
     second = RoundRobin().draw(Key.root(0), data.names, 1, 2)
     faults = FaultPlan(partitions=(NetworkPartition(tuple(second), 0.0, 1e9),) if failed else ())
-    run = hs.simulate(plan(noise, missed_quorum="skip", deadline=5.0), data, faults=faults).raise_if_failed()
+    run = hs.simulate(plan(noise, missed_quorum="skip", deadline=5.0), data, faults=faults)
     start = LeastSquares().init(Key.root(0).child("server/init"), data.example).flat
     measured = float(np.var((laws.outcome(run, "server") - start) / (MULTIPLIER * BOUND)))
     assert measured == pytest.approx(variance or 3 - failed, rel=5 * (2 / FEATURES) ** 0.5)

@@ -75,7 +75,7 @@ def test_noise_has_claimed_std_and_no_scalars_are_released(name: str) -> None:
     pipeline, noise_factor, _ = PIPELINES[name]
     data = regression((8, 9, 7, 10, 6), features=FEATURES)
     exact = laws.outcome(hs.simulate(plan(hs.clip(BOUND) | hs.mean("uniform")), data), "server")
-    run = hs.simulate(plan(pipeline(3.0)), data).raise_if_failed()
+    run = hs.simulate(plan(pipeline(3.0)), data)
     noise = (laws.outcome(run, "server") - exact) / (3.0 * BOUND * noise_factor)
     assert abs(noise.std() - 1) < 5 / np.sqrt(2 * FEATURES) and abs(noise.mean()) < 5 / np.sqrt(FEATURES)
     assert "train_loss" not in run.metrics
@@ -97,7 +97,7 @@ def test_sum_is_divided_by_expected_cohort_size() -> None:
     data = regression((8, 9, 7, 10, 6), features=5)
     noised = plan(hs.clip(BOUND) | hs.mean("uniform") | hs.gaussian(1e-6), quorum=0.4, deadline=5.0)
     faults = FaultPlan(partitions=tuple(NetworkPartition((name,), 0.0, 1e9) for name in data.names[2:]))
-    run = hs.simulate(noised, data, faults=faults).raise_if_failed()
+    run = hs.simulate(noised, data, faults=faults)
     two = plan(hs.clip(BOUND) | hs.mean("uniform"), sampling=Fixed(tuple(data.names[:2])))
     start = LeastSquares().init(Key.root(0).child("server/init"), data.example).flat
     step = laws.outcome(hs.simulate(two, data), "server") - start

@@ -103,9 +103,7 @@ def test_strikes_decay_and_operator_can_release() -> None:
 
 def test_only_server_owner_can_release() -> None:
     plain, with_quarantine = (plan(stage | hs.median()) for stage in (hs.screen(), hs.quarantine()))
-    run = hs.simulate(
-        with_quarantine, DATA, asked={"server": [Release("client-0")]}, record=("server",)
-    ).raise_if_failed()
+    run = hs.simulate(with_quarantine, DATA, asked={"server": [Release("client-0")]}, record=("server",))
     assert run.view("server").of(Release) and not run.stale
     for entry, senders in ((plain, None), (with_quarantine, (OWNER,))):
         roles = entry.protocol.roles(entry.learner, entry.aggregation)
@@ -127,7 +125,7 @@ def test_atypical_honest_clients_stay_quarantined_until_released() -> None:
 
 def test_unknown_released_party_is_rejected() -> None:
     with pytest.raises(ConfigError, match="quarantine: no party is named 'client-01'"):
-        hs.simulate(plan(hs.quarantine(released=["client-01"]) | hs.median()), DATA).raise_if_failed()
+        hs.simulate(plan(hs.quarantine(released=["client-01"]) | hs.median()), DATA)
 
 
 def test_at_most_f_clients_are_quarantined() -> None:

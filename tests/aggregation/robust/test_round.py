@@ -159,7 +159,7 @@ def test_rule_rejects_incompatible_stages(pipeline: Any, reason: str) -> None:
 
 def test_fltrust_requires_the_trusted_party() -> None:
     with pytest.raises(ConfigError, match="no party is named 'client-7'"):
-        hs.simulate(plan(hs.fltrust("client-7")), DATA).raise_if_failed()
+        hs.simulate(plan(hs.fltrust("client-7")), DATA)
     with pytest.raises(QuorumNotReached, match="client-2 did not contribute"):
         collect({k: [update(np.ones(4))] for k in range(2)}, hs.fltrust("client-2"), clients=2)
 

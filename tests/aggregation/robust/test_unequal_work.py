@@ -40,7 +40,7 @@ def federate(sizes):
 
 def train(sizes, stages=WATCHED, learner=SOFTMAX, algorithm=hs.FedAvg, **settings):
     plan = hs.Plan(algorithm(rounds=8, cohort=len(sizes), quorum=1.0), learner, stages)
-    return hs.simulate(plan, federate(sizes), **settings).raise_if_failed()
+    return hs.simulate(plan, federate(sizes), **settings)
 
 
 def list_excluded(records):

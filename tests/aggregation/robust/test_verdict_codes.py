@@ -51,7 +51,7 @@ def test_report_carries_the_codes_of_its_verdicts(protocol, metrics, name, monke
     monkeypatch.setattr(MessageLog, "note", record_report)
     plan = hs.Plan(protocol, hs.learners.Softmax(metrics=metrics), ExcludeInSecondRound() | hs.median())
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=5)
-    hs.simulate(plan, data).raise_if_failed()
+    hs.simulate(plan, data)
 
     assert reports[1].verdicts and not read_codes(reports[1])
     assert reports[2].tag == name

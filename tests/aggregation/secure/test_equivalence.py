@@ -41,7 +41,7 @@ def make_data(scale=None):
 
 
 def simulate(protocol, learner, aggregation, data):
-    return hs.simulate(hs.Plan(protocol, learner, aggregation), data, progress=False).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol, learner, aggregation), data, progress=False)
 
 
 def get_model(run):

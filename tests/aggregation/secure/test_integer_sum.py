@@ -32,7 +32,7 @@ def make_plan(aggregation=SECURE, loss="squared_error", **settings):
 
 
 def train(plan, data, **settings):
-    return hs.simulate(plan, data, **settings).raise_if_failed()
+    return hs.simulate(plan, data, **settings)
 
 
 def use_limbs(monkeypatch):

@@ -119,9 +119,7 @@ def test_equals_weighted_mean():
 @pytest.mark.parametrize("before", [hs.clip(1.0), hs.clip(1.0) | hs.skellam(0.5)], ids=["clipped", "distributed DP"])
 def test_emulation_gives_the_same_model(before):
     encrypted = plan(before | hs.encrypted_sum(scheme="paillier"), quorum=1.0)
-    real, emulated = (
-        hs.simulate(encrypted, DATA, emulate_secure_sums=value).raise_if_failed() for value in (False, True)
-    )
+    real, emulated = (hs.simulate(encrypted, DATA, emulate_secure_sums=value) for value in (False, True))
     assert np.array_equal(real.params.flat, emulated.params.flat)
     assert "emulate_secure_sums gives the identical result" in real.summary()
 
@@ -169,7 +167,7 @@ def test_a_dealer_that_kept_the_key_receives_nothing_that_depends_on_the_updates
 
 
 def test_each_round_has_a_new_key_and_only_two_holders_decrypt(primes):
-    run = hs.simulate(plan(), DATA, record=("server",)).raise_if_failed()
+    run = hs.simulate(plan(), DATA, record=("server",))
     assert len(set(primes)) == len(primes) == 2
     assert sum(isinstance(message, DecryptionShare) for _, message in run.view("server").messages) == 2 * 2
 
@@ -386,7 +384,7 @@ def test_round_that_is_too_short_for_the_model_is_rejected_with_a_sufficient_dea
     monkeypatch.setitem(threshold_paillier.MODULUS_BITS, "128-bit", 3072)
     data = regression((4,) * 5, features=10_000)
     with pytest.raises(ConfigError, match=r"deadline to more than \d+ s") as caught:
-        hs.simulate(plan(rounds=1), data).raise_if_failed()
+        hs.simulate(plan(rounds=1), data)
 
     deadline = float(str(caught.value).split("more than ")[1].split()[0])
-    hs.simulate(plan(rounds=1, deadline=deadline), data, emulate_secure_sums=True).raise_if_failed()
+    hs.simulate(plan(rounds=1, deadline=deadline), data, emulate_secure_sums=True)

@@ -51,7 +51,7 @@ def model_step(aggregation: Any = ROBUST, learner: Any = None, changed: Any = No
     if changed is not None:
         run_plan = hs.Plan(tampered(run_plan.protocol, changed), run_plan.learner, aggregation)
     start = LeastSquares().init(Key.root(0).child("server/init"), DATA.example).flat
-    return laws.outcome(hs.simulate(run_plan, DATA).raise_if_failed(), "server") - start
+    return laws.outcome(hs.simulate(run_plan, DATA), "server") - start
 
 
 @cache
@@ -159,7 +159,7 @@ def test_honest_groups_at_the_clip_norm_are_kept(dtype: str, bound: float) -> No
             return Update(Tensor(np.arange(5, dtype=dtype)), 1.0, {"loss": 1.0})
 
     pipeline = hs.clip(bound) | hs.secure_groups(hs.trimmed_mean(1), groups=4, min_group_size=3)
-    assert hs.simulate(plan(pipeline, Aligned()), DATA).raise_if_failed().metrics["contributors"] == 12
+    assert hs.simulate(plan(pipeline, Aligned()), DATA).metrics["contributors"] == 12
 
 
 def test_too_few_groups_abort_round() -> None:
@@ -243,7 +243,7 @@ def test_no_schedule_deadlocks_and_runs_over_network() -> None:
 @pytest.mark.slow
 def test_group_with_lost_update_is_excluded() -> None:
     faults = hs.simulation.FaultPlan(drop=0.1, only=("Masked",))
-    run = hs.simulate(plan(rounds=4, missed_quorum="skip"), DATA, faults=faults).raise_if_failed()
+    run = hs.simulate(plan(rounds=4, missed_quorum="skip"), DATA, faults=faults)
     assert any(record.metrics.get("contributors") == 9 for record in run.history)
 
 

@@ -96,9 +96,7 @@ def test_differencing_two_sums_reveals_omitted_client() -> None:
             sums.append(result[0].value.delta * len(names))
         return first
 
-    hs.simulate(
-        hs.Plan(Intercepted(protocol, query_twice), base_plan.learner, base_plan.aggregation), DATA
-    ).raise_if_failed()
+    hs.simulate(hs.Plan(Intercepted(protocol, query_twice), base_plan.learner, base_plan.aggregation), DATA)
     victim_update = train_model(PLAIN, rounds=1, sampling=Fixed((DATA.names[0],)), cohort=1) - first.flat
     # The match is approximate because clients sample different batches in each round.
     assert np.linalg.norm(sums[0] - sums[1] - victim_update) < 0.2 * np.linalg.norm(victim_update)

@@ -47,7 +47,7 @@ def test_client_with_unusable_key_is_identified_and_excluded(
         return (key or keys[0]) if len(keys) == 3 else keys[-1]
 
     monkeypatch.setattr(module, "public_key", bad_third_key)
-    run = hs.simulate(plan(hs.clip(1.0) | secure_sum, rounds=1), DATA).raise_if_failed()
+    run = hs.simulate(plan(hs.clip(1.0) | secure_sum, rounds=1), DATA)
     match = re.fullmatch(f"(client-[1-4]): {reason}(; clipping: [^;]*; raise clip_norm[^;]*)?", run.history[-1].note)
     assert match, run.history[-1].note
     others = tuple(name for name in DATA.names if name != match[1])

@@ -242,4 +242,4 @@ def test_privacy_statement_lists_each_servers_view() -> None:
 def test_protocol_without_second_server_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hs.aggregation.TwoServerSum, "roles", lambda self, protocol, *_: protocol)
     with pytest.raises(ConfigError, match="omits the second server"):
-        hs.simulate(plan(), DATA).raise_if_failed()
+        hs.simulate(plan(), DATA)

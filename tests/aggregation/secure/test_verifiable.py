@@ -74,12 +74,12 @@ def run_tampered(change: Callable[..., Message | None], rounds: int = 1) -> Run:
 
 
 def test_equals_uniform_mean() -> None:
-    expected = laws.outcome(hs.simulate(plan(PLAIN), DATA).raise_if_failed(), "server")
+    expected = laws.outcome(hs.simulate(plan(PLAIN), DATA), "server")
     laws.equals_oracle(plan(), DATA, expected, atol=1e-8)
 
 
 def test_linf_bound_clamps_each_coordinate() -> None:
-    plain = hs.simulate(plan(PLAIN), DATA, record=("server",)).raise_if_failed()
+    plain = hs.simulate(plan(PLAIN), DATA, record=("server",))
     updates = [message.delta.array for message in plain.view("server").of(Contribution)]  # type: ignore[attr-defined]
     start = laws.outcome(plain, "server") - np.mean(updates, axis=0)
     expected = start + np.mean(np.clip(updates, -0.3, 0.3), axis=0)
@@ -332,5 +332,5 @@ def test_incompatible_plan_is_rejected(reason: str) -> None:
 
 def test_random_k_with_error_feedback_preserves_bound() -> None:
     projected = hs.clip(1.0) | hs.random_k(0.4, error_feedback=True)
-    expected = laws.outcome(hs.simulate(plan(projected | hs.mean("uniform")), DATA).raise_if_failed(), "server")
+    expected = laws.outcome(hs.simulate(plan(projected | hs.mean("uniform")), DATA), "server")
     laws.equals_oracle(plan(projected | hs.verifiable_sum()), DATA, expected, atol=1e-8)

@@ -71,7 +71,7 @@ def make_plan(tmp_path):
 
 
 def train(plan, **settings):
-    return hs.simulate(plan, progress=False, **settings).raise_if_failed()
+    return hs.simulate(plan, progress=False, **settings)
 
 
 @pytest.mark.parametrize("aggregation", ["", SECURE])

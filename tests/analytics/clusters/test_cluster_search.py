@@ -29,7 +29,7 @@ def ask(kind, x, clusters, seed, margin=1.0, settings=None, aggregation=None, **
 
     sites = hs.data.load({f"site{index}": pd.DataFrame(x[index::3], columns=names) for index in range(3)})
     plan = hs.Plan(Analysis(query=query, **analysis), aggregation=aggregation or hs.mean())
-    return hs.simulate(plan, sites).raise_if_failed().results["server"]
+    return hs.simulate(plan, sites).results["server"]
 
 
 @pytest.mark.grid(cover=["name, margin", "seed"])

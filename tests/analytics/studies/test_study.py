@@ -192,7 +192,7 @@ def test_resumes_from_every_checkpoint():
 def test_a_site_that_is_down_at_the_start_is_left_out_of_every_analysis():
     plan = hs.Plan(Analysis(query=Study(ANALYSES), min_rows=1, quorum=0.5, deadline=5.0), aggregation=hs.mean())
     faults = FaultPlan(crashes=(Crash(SITES[2], at=0.1),), delay=(0.6, 0.6))
-    answer = hs.simulate(plan, load(), faults=faults, progress=False).raise_if_failed().results["server"]
+    answer = hs.simulate(plan, load(), faults=faults, progress=False).results["server"]
 
     assert set(answer["rows"].values()) == {(PATIENTS.hospital != SITES[2]).sum()}
     assert "omits 1 of the sites" in answer.sentences[-1]

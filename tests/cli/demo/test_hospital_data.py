@@ -27,7 +27,7 @@ def test_federating_gains_over_ten_seeds(tmp_path):
         write_tables(folder, seed)
         plan = hs.starter_plan(f"{folder}/sites/*.csv", "diagnosis")
 
-        predictions = hs.simulate(plan).raise_if_failed().predict(folder / "new.csv")
+        predictions = hs.simulate(plan).predict(folder / "new.csv")
         federated = (pd.read_csv(folder / "test.csv")["diagnosis"] == predictions).mean()
         alone = simulate_baselines(plan, folder).baselines["local only"]["accuracy"]
         scores.loc[seed] = [federated, alone, score_scikit_learn_alone(folder)]

@@ -80,7 +80,7 @@ def test_learner_that_declares_nothing_runs_with_a_warning():
 
 def test_fedavg_asks_nothing_of_a_learner_that_declares_nothing():
     with warnings.catch_warnings(action="error"):
-        hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=2), Undeclared()), DATA).raise_if_failed()
+        hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=2), Undeclared()), DATA)
 
 
 def test_only_the_basic_features_are_assumed():
@@ -141,7 +141,7 @@ def test_method_capabilities_replaces_the_attributes():
 
 def test_wrapper_keeps_what_the_wrapped_learner_declares():
     protocol = Ditto(rounds=2, cohort=2)
-    run = hs.simulate(hs.Plan(protocol, Wrapper()), DATA).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol, Wrapper()), DATA)
     assert run.metrics["party_loss"] == hs.simulate(hs.Plan(protocol, LeastSquares()), DATA).metrics["party_loss"]
     assert get_capabilities(Wrapper()).optimizer == LeastSquares().capabilities().optimizer
 
@@ -213,7 +213,7 @@ def make_shrinking_protocol():
 
 def test_undeclared_request_to_an_undeclared_learner_runs_with_a_warning():
     with pytest.warns(UserWarning, match="needs a custom starting point, but the learner Undeclared does not declare"):
-        run = hs.simulate(hs.Plan(make_shrinking_protocol(), Undeclared()), DATA).raise_if_failed()
+        run = hs.simulate(hs.Plan(make_shrinking_protocol(), Undeclared()), DATA)
 
     expected = hs.simulate(hs.Plan(make_shrinking_protocol(), LeastSquares()), DATA)
     np.testing.assert_allclose(run.params.flat, expected.params.flat)
@@ -221,7 +221,7 @@ def test_undeclared_request_to_an_undeclared_learner_runs_with_a_warning():
 
 def test_undeclared_starting_point_takes_effect_under_dp_sgd():
     learner = hs.learners.Linear(dp_sgd=hs.learners.DPSGDConfig(noise_multiplier=1e-9, max_grad_norm=100.0))
-    shrunken = hs.simulate(hs.Plan(make_shrinking_protocol(), learner), DATA).raise_if_failed()
+    shrunken = hs.simulate(hs.Plan(make_shrinking_protocol(), learner), DATA)
     plain = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=2), learner), DATA)
     assert not np.allclose(shrunken.params.flat, plain.params.flat)
 
@@ -229,7 +229,7 @@ def test_undeclared_starting_point_takes_effect_under_dp_sgd():
 def test_fednova_with_a_steep_proximal_term_runs_with_a_warning():
     one_step = hs.learners.Linear(optimizer=hs.SGD(0.1))
     with pytest.warns(UserWarning, match="FedNova diverges with mu 30"):
-        hs.simulate(hs.Plan(FedNova(rounds=1, cohort=2, mu=30.0), one_step), DATA).raise_if_failed()
+        hs.simulate(hs.Plan(FedNova(rounds=1, cohort=2, mu=30.0), one_step), DATA)
 
 
 def test_subclass_adds_a_setting_to_its_inherited_facts():

@@ -112,5 +112,5 @@ def test_a_plan_trains_on_folders_beside_it(tmp_path, parties):
         {parties}
         options = {{ size = 8, normalize = "imagenet", augment = ["flip"] }}
     """)
-    run = hs.simulate(tmp_path / "plan.toml", baselines=True, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(tmp_path / "plan.toml", baselines=True, folder=tmp_path / "run")
     assert run.metrics["test_accuracy"] == run.baselines["central"]["accuracy"] == 1

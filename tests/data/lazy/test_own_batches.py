@@ -52,7 +52,7 @@ def test_training_equals_a_plain_loop_over_the_batches(holder, wrap):
         optimizer.step()
 
     data = hs.data.from_parties({"north": wrap(make_pair(holder))})
-    run = hs.simulate(PLAN, data, workers=1).raise_if_failed()
+    run = hs.simulate(PLAN, data, workers=1)
     torch.testing.assert_close(run.model().weight, model.weight)
     assert run.metrics["test_loss"] == pytest.approx(
         torch.nn.functional.cross_entropy(model(X[22:]), Y[22:]).item(), abs=1e-6
@@ -93,7 +93,7 @@ def test_node_keeps_the_batches_of_its_source(holder):
 @pytest.mark.slow
 def test_model_from_a_loader_of_tensors_predicts_from_a_table(tmp_path):
     data = hs.data.from_parties({"north": make_pair()})
-    run = hs.simulate(PLAN, data, folder=tmp_path / "run", workers=1).raise_if_failed()
+    run = hs.simulate(PLAN, data, folder=tmp_path / "run", workers=1)
     table = {name: X[:, index].tolist() for index, name in enumerate(data.as_arrays().features)}
     expected = run.model()(X).argmax(1).tolist()
     assert [int(label) for label in hs.read_run(tmp_path / "run").predict(table)] == expected

@@ -62,7 +62,7 @@ def run_loop(data, read=lambda batch: batch, model=lambda: nn.Linear(2, 2), prot
 
     protocol = protocol or hs.FedAvg(rounds=1, cohort=len(data), evaluation=hs.Evaluation(every=0))
     learner = hs.learners.TorchLoop(model=model, train=train, test=test, batch_size=4)
-    hs.simulate(hs.Plan(protocol, learner), data, workers=1, **settings).raise_if_failed()
+    hs.simulate(hs.Plan(protocol, learner), data, workers=1, **settings)
     return trained, tested
 
 
@@ -257,7 +257,7 @@ def test_deferred_data_is_ordinary_array_data():
 def test_baselines_pool_lazy_data_and_lazy_layers_get_their_shape(tmp_path):
     data = hs.data.from_parties({"north": DataLoader(Rows(), 4), "south": (np.ones((10, 2)), np.zeros(10, int))})
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=2), hs.learners.TorchLoop(model=lambda: nn.LazyLinear(2), train=fit))
-    run = hs.simulate(plan, data, baselines=True, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(plan, data, baselines=True, folder=tmp_path / "run")
     assert set(run.baselines["central"]) == set(run.baselines["local only"]) == {"loss", "accuracy"}
     assert "test_accuracy" in run.metrics and "arrays" not in vars(data)
 
@@ -290,7 +290,7 @@ def test_plan_gives_each_party_its_options(tmp_path):
         sites.north = {{ root = "north" }}
         sites.south = {{ root = "plain", size = 4 }}
     """)
-    run = hs.simulate(tmp_path / "plan.toml", baselines=True).raise_if_failed()
+    run = hs.simulate(tmp_path / "plan.toml", baselines=True)
     assert run.provenance.population == 2 and "central" in run.baselines
 
 
@@ -312,7 +312,7 @@ def test_what_needs_rows_is_rejected_by_name():
 def test_managed_learner_trains_the_same_model_on_both_forms(make):
     data = hs.data.from_parties({"north": Rows(make=make)})
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=1), hs.learners.Torch(model=lambda: nn.LazyLinear(2), batch_size=16))
-    lazy, eager = (hs.simulate(plan, form).raise_if_failed() for form in (data, data.as_arrays()))
+    lazy, eager = (hs.simulate(plan, form) for form in (data, data.as_arrays()))
     np.testing.assert_allclose(lazy.params.flat, eager.params.flat, atol=1e-6)
     assert lazy.metrics["test_loss"] == pytest.approx(eager.metrics["test_loss"], rel=1e-5)
 
@@ -328,6 +328,6 @@ def test_lazy_table_keeps_the_schema_of_its_arrays(tmp_path):
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=lambda: torch.nn.Linear(2, 2)))
     data = hs.data.load(Rows()).partition(hs.data.IID(), parties=2)
     for name, form in {"lazy": data, "arrays": data.as_arrays()}.items():
-        hs.simulate(plan, form, folder=tmp_path / name).raise_if_failed()
+        hs.simulate(plan, form, folder=tmp_path / name)
     lazy, arrays = ((tmp_path / name / "features.json").read_text() for name in ("lazy", "arrays"))
     assert lazy == arrays and '"scale": 255' in lazy

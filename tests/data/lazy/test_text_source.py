@@ -129,7 +129,7 @@ def test_reported_loss_is_the_language_models_own(load, tmp_path, kind):
     learner = hs.learners.TorchLoop(model=make_language_model, train=train, batch_size=4)
     if kind == "trainer":
         learner = hs.learners.HuggingFace(model=make_language_model, trainer=make_trainer)
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=2), learner), data).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=2), learner), data)
     test = data.central_test.open()
     batch = test.collate_fn([test[index] for index in range(len(test))])
     expected = learner.to_native(run.params)(**batch).loss.item()

@@ -131,7 +131,7 @@ def test_a_model_computes_its_variables_from_a_labelled_file(tmp_path, trained_o
         learner.name = "softmax"
     """
     data = hs.data.load(f"csv:{paths[trained_on]}?target=cancer&missing=mean").partition(hs.data.IID(), parties=2)
-    model = hs.simulate(hs.plan.parse(text, {})[0], data, progress=False).raise_if_failed().artifact()
+    model = hs.simulate(hs.plan.parse(text, {})[0], data, progress=False).artifact()
 
     words = ROWS.assign(sex=ROWS.sex.map(LABELS["sex"]))
     fitting, unfitting = (ROWS, words) if "2" in condition else (words, ROWS)
@@ -169,7 +169,7 @@ def test_a_vertical_run_on_labelled_files_equals_that_on_codes(tmp_path):
             guest.bank = "csv:{guest.as_posix()}?ids=id&target=died&positive_class=0"
             host.shop = "csv:{host.as_posix()}?ids=id"
         """
-        return hs.simulate(hs.plan.parse(text, {})[0], progress=False).raise_if_failed()
+        return hs.simulate(hs.plan.parse(text, {})[0], progress=False)
 
     assert fit("sav").metrics == pytest.approx(fit("csv").metrics, abs=1e-3)
 

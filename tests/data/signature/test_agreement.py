@@ -205,7 +205,7 @@ def test_a_declared_fill_applies_although_another_column_has_none(tmp_path: Path
     if learner_name == "sklearn":
         learner = hs.learners.Sklearn(pytest.importorskip("sklearn.linear_model").LogisticRegression())
     data = hs.data.arrays(*encode(north, schema)).partition(hs.data.IID(), parties=1)
-    params = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=1), learner), data).raise_if_failed().params
+    params = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=1), learner), data).params
     model = ModelArtifact(learner, params, signature, tmp_path)
 
     new = tmp_path / "new.csv"

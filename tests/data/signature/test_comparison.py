@@ -126,7 +126,7 @@ def test_rehearsal_stops_and_its_mapping_gives_the_clean_model(tmp_path, learner
 @pytest.mark.slow
 def test_plan_that_allows_other_classes_only_warns(tmp_path):
     with pytest.warns(UserWarning, match="site 'west' codes the outcome 'denied'"):
-        hs.simulate(make_plan(write_loans(tmp_path, number_outcome), deployment=LENIENT)).raise_if_failed()
+        hs.simulate(make_plan(write_loans(tmp_path, number_outcome), deployment=LENIENT))
 
 
 @pytest.mark.slow
@@ -135,7 +135,7 @@ def test_plan_that_lists_its_classes_runs(tmp_path):
     files = write_loans(tmp_path, number_outcome)
     plan = make_plan(files, codebook={"denied": {"categories": classes}})
 
-    assert hs.simulate(plan).raise_if_failed().signature.classes == classes
+    assert hs.simulate(plan).signature.classes == classes
     assert run_on_nodes(tmp_path, files, plan)[0].status == "completed"
 
 
@@ -187,7 +187,7 @@ def test_query_counts_russian_truth_words_under_their_spelling(tmp_path, other):
         ),
         {},
     )
-    answer = str(hs.simulate(plan).raise_if_failed().results["server"])
+    answer = str(hs.simulate(plan).results["server"])
     assert sorted(re.findall(r"(Да|Нет) n +60\b", answer)) == ["Да", "Нет"], answer
 
 

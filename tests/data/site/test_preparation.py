@@ -108,7 +108,7 @@ def test_rows_without_a_target_are_counted_and_left_out(tmp_path):
 
 def test_two_data_frames_rehearse_a_secure_sum():
     with pytest.warns(UserWarning, match="sum of two"):
-        run = hs.simulate(plan_trees(drop=["mrn"]), hs.data.load(SITES)).raise_if_failed()
+        run = hs.simulate(plan_trees(drop=["mrn"]), hs.data.load(SITES))
     assert run.rehearsal[0] == "rehearsal: new nodes would admit this plan"
 
 

@@ -103,14 +103,14 @@ def test_simulation_gives_the_model_of_the_complete_rows(tables, way):
         data = hs.data.load(tables["north"], target="ill", missing="drop").partition(hs.data.IID(), parties=2)
         clean = hs.data.load(complete["north"], target="ill").partition(hs.data.IID(), parties=2)
 
-    run = hs.simulate(parse_plan(*lines.get(way, ())), data, progress=False).raise_if_failed()
+    run = hs.simulate(parse_plan(*lines.get(way, ())), data, progress=False)
     expected = hs.simulate(parse_plan(), clean, progress=False)
     np.testing.assert_allclose(run.params.flat, expected.params.flat, rtol=1e-5, atol=1e-6)
 
 
 def test_evaluation_holds_out_the_same_rows_as_the_training(tables):
     plan = parse_plan('preparation.split_key = "none"')
-    hs.simulate(plan, hs.data.load(tables, missing="drop"), folder="run", progress=False).raise_if_failed()
+    hs.simulate(plan, hs.data.load(tables, missing="drop"), folder="run", progress=False)
     evaluation = make_plan(read_finished_model(Path("run")), sites=SITES)
 
     held_out = prepare(plan, "missing=drop", test=0.2).test
@@ -122,7 +122,7 @@ def test_evaluation_holds_out_the_same_rows_as_the_training(tables):
 def test_model_takes_gaps_if_one_site_keeps_them(tables):
     sites = 'north = { path = "north.csv", missing = "drop" }, south.path = "south.csv"'
     plan = parse_plan(f'data = {{ source = "csv:", sites = {{ {sites} }} }}')
-    hs.simulate(plan, folder="run", progress=False).raise_if_failed()
+    hs.simulate(plan, folder="run", progress=False)
 
     assert None not in hs.read_run("run").predict("west.csv")
 

@@ -203,12 +203,12 @@ def test_model_class_in_a_bundle_equals_its_simulation_and_predicts(tmp_path):
             await fed.caller.fetch(run, tmp_path / "fetched")
             return model
 
-    model, simulated = drive(scenario(), 600), hs.simulate(project / "plan.toml", TWO).raise_if_failed()
+    model, simulated = drive(scenario(), 600), hs.simulate(project / "plan.toml", TWO)
     np.testing.assert_allclose(model.flat, simulated.params.flat, rtol=1e-5, atol=1e-6)
 
     # The run keeps its own version of the code, also in a process that has imported a newer one.
     write(project, {"layers.py": "import torch\nACTIVATION = torch.nn.ReLU()"})
-    newer = hs.simulate(project / "plan.toml", TWO).raise_if_failed()
+    newer = hs.simulate(project / "plan.toml", TWO)
     assert not np.allclose(newer.params.flat, model.flat)
     with pytest.raises(ConfigError, match="--trust-code"):
         hs.read_run(tmp_path / "fetched").artifact().model()

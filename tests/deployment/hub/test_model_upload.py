@@ -70,7 +70,7 @@ def test_uploaded_model_survives_hub_restart(tmp_path: Path) -> None:
     file, other = write_model(tmp_path), write_model(tmp_path, "other", weight=np.zeros((3, 5), np.float32))
     unknown = write_model(tmp_path, "unknown", bias=np.zeros(3, np.float32))
     policy = dataclasses.replace(ANYTHING, allowed_imports=(content_of(file), content_of(other)))
-    simulated = hansa.simulate(plans.parse(FEDAVG, {})[0], TWO, inputs={"model": file}).raise_if_failed()
+    simulated = hansa.simulate(plans.parse(FEDAVG, {})[0], TWO, inputs={"model": file})
 
     async def scenario() -> None:
         (tmp_path / "fed").mkdir()
@@ -107,7 +107,7 @@ def test_server_on_a_node_starts_from_the_uploaded_model_and_verifies_it(tmp_pat
     file = write_model(tmp_path)
     other = write_model(tmp_path, "other", bias=np.zeros(3, np.float32))
     policy = dataclasses.replace(ANYTHING, allowed_imports=(content_of(file),))
-    simulated = hansa.simulate(plans.parse(FEDAVG, {})[0], TWO, inputs={"model": file}).raise_if_failed()
+    simulated = hansa.simulate(plans.parse(FEDAVG, {})[0], TWO, inputs={"model": file})
 
     async def scenario() -> None:
         async with federation(tmp_path / "fed", TWO, policy=policy) as fed:

@@ -133,7 +133,7 @@ def test_the_starter_takes_untidy_tables(tmp_path):
     drive(scenario())
     fetched = hs.read_run(tmp_path / "fetched")
     assert {"code=428", "code=V45", "ward=icu", "ward=missing", "seen"} <= set(fetched.signature.features)
-    assert fetched.signature.features == hs.simulate(plan).raise_if_failed().signature.features
+    assert fetched.signature.features == hs.simulate(plan).signature.features
     assert len(fetched.predict(tmp_path / "south.csv")) == 800
 
 

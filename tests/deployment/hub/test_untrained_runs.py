@@ -55,7 +55,7 @@ def test_rounds_before_a_resumption_count(tmp_path, monkeypatch):
 
     monkeypatch.setattr("hansa.horizontal.engine.server.gather", miss_quorum)
     longer = replace(plan, protocol=replace(plan.protocol, rounds=4))
-    resumed = hs.simulate(longer, iris(), folder=first.folder, resume=True).raise_if_failed()
+    resumed = hs.simulate(longer, iris(), folder=first.folder, resume=True)
     assert resumed.history[-1].round == 4 and resumed.params.equals(first.params)
 
 

@@ -187,7 +187,7 @@ def test_personalized_model_matches_simulation(tmp_path: Path) -> None:
                 assert (await fed.end(run)).status == "completed"
                 (folder := tmp_path / protocol).mkdir()
                 await fed.caller.fetch(run, folder)
-                simulated = hs.simulate(hs.Plan.load(folder / "plan.toml"), fed.data).raise_if_failed()
+                simulated = hs.simulate(hs.Plan.load(folder / "plan.toml"), fed.data)
                 server: Any = simulated.states["server"]
                 server = structs.replace(server, params=fed.model(run))
                 simulated = replace(simulated, states={**simulated.states, "server": server})

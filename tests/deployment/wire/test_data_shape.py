@@ -146,7 +146,7 @@ def test_hub_without_data_matches_simulation(tmp_path: Path) -> None:
             view = await fed.end(run)
             assert view.status == "completed", view.cause
             assert not any("test_accuracy" in str(event.text) for event in await fed.events(run))
-            oracle = hansa.simulate(parse(PLAN.format(name="fedavg"), {})[0], iris()).raise_if_failed()
+            oracle = hansa.simulate(parse(PLAN.format(name="fedavg"), {})[0], iris())
             assert oracle.params is not None
             np.testing.assert_allclose(fed.model(run).flat, oracle.params.flat, atol=1e-6)
 

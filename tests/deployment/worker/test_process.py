@@ -86,7 +86,7 @@ def test_fedbuff_is_close_to_simulation(tmp_path: Path) -> None:
     """The buffer's contents depend on arrival order, so the models are close but not equal."""
     asynchronous = plan(FedBuff(rounds=6, concurrency=PARTIES, buffer_size=2))
     after = deploy(asynchronous, tmp_path, inline=200)
-    simulated = hs.simulate(asynchronous, DATA).raise_if_failed()
+    simulated = hs.simulate(asynchronous, DATA)
     assert after.results["server"] is not None and simulated.params is not None
     distance = np.linalg.norm(after.results["server"].flat - simulated.params.flat)
     assert distance < 0.5 * np.linalg.norm(simulated.params.flat)

@@ -31,7 +31,7 @@ def test_crash_after_every_report_of_every_party(name: str, tmp_path: Path) -> N
 @pytest.mark.slow(except_for=["fedavg"])
 @pytest.mark.parametrize("name", PLANS)
 def test_baseline_matches_simulation(name: str) -> None:
-    baseline, simulated = run_baseline(name), hs.simulate(PLANS[name], DATA, devices=UNBATCHED).raise_if_failed()
+    baseline, simulated = run_baseline(name), hs.simulate(PLANS[name], DATA, devices=UNBATCHED)
     results: dict[str, Any] = dict(simulated.results)
     assert model(baseline) == {party: params.flat.tobytes() for party, params in results.items()}
     history = [(p.round, dict(p.metrics)) for p in baseline.progress]

@@ -71,7 +71,7 @@ def test_without_noise_it_equals_pandas(frame):
 def test_a_column_that_the_simulation_lacks_is_named(frame, settings, match):
     plan = hs.Plan(make_protocol(differential_privacy=False, **settings))
     with pytest.raises(ConfigError, match=match):
-        hs.simulate(plan, load(frame)).raise_if_failed()
+        hs.simulate(plan, load(frame))
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def simulate(task, rounds=4, scale=1.0, learner=None, **settings):
     learner = learner or (hs.learners.Linear() if task == "regression" else hs.learners.Softmax())
     plan = hs.Plan(Fleet(population="app", rounds=rounds, cohort=150, **settings), learner)
 
-    run = hs.simulate(plan, hs.data.from_parties(devices), progress=False, workers=1).raise_if_failed()
+    run = hs.simulate(plan, hs.data.from_parties(devices), progress=False, workers=1)
     return run, [np.concatenate(parts) for parts in zip(*devices.values(), strict=True)]
 
 

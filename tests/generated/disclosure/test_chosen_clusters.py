@@ -17,7 +17,7 @@ PATIENTS = PATIENTS.assign(number=np.arange(600), ward=np.arange(600) // 20, lin
 
 def fit(query, clusters):
     plan = hs.Plan(Analysis(query=query, min_rows=5), aggregation=SECURE, variables={"unit": clusters})
-    return hs.simulate(plan, hs.data.load(split_by_site(PATIENTS)), progress=False).raise_if_failed().results["server"]
+    return hs.simulate(plan, hs.data.load(split_by_site(PATIENTS)), progress=False).results["server"]
 
 
 def read_variances(answer):

@@ -153,7 +153,7 @@ def test_training_gives_her_value_only_under_the_trusted_profile(columns, profil
     def release(patients):
         data = hs.data.load(divide_among_sites(patients[["cd4", *columns]]), target="cd4")
         data = data.partition(hs.data.ByColumn("file"), test=0.0)
-        run = hs.simulate(plan, data, progress=False).raise_if_failed()
+        run = hs.simulate(plan, data, progress=False)
         return run.params.flat.astype(np.float64)
 
     leverage = measure_leverage(release, step=100.0, tolerance=1e-4)

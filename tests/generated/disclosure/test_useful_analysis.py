@@ -50,7 +50,7 @@ def ask_with_default_policy(plan, data):
 def assert_unchanged_by_the_policy(query, data):
     """Check that the default rules hide and change nothing of the answer without any disclosure control."""
     unchecked = hs.Plan(Analysis(query=query, min_rows=1))
-    expected = hs.simulate(unchecked, data, progress=False).raise_if_failed().results["server"]
+    expected = hs.simulate(unchecked, data, progress=False).results["server"]
 
     answer = ask_with_default_policy(make_plan(query), data)
     assert (answer.rows, answer.sentences) == (expected.rows, expected.sentences)

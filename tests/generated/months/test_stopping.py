@@ -45,7 +45,7 @@ def train_vertically(folder, known, new, protocol):
         guest = "csv:bank.csv?ids=loan&person=customer&target=defaulted&split_by=column:part"
         host.telecom = "csv:telecom.csv?ids=loan"
     """)
-    return hs.simulate(hs.Plan.load(folder / "plan.toml"), progress=False).raise_if_failed()
+    return hs.simulate(hs.Plan.load(folder / "plan.toml"), progress=False)
 
 
 def train_horizontally(folder, known, new, protocol):
@@ -60,7 +60,7 @@ def train_horizontally(folder, known, new, protocol):
         aggregation = [{{ name = "secure_sum" }}]
         data = {{ source = "csv:site-*.csv?person=customer&test=new.csv" }}
     """)
-    return hs.simulate(hs.Plan.load(folder / "plan.toml"), progress=False).raise_if_failed()
+    return hs.simulate(hs.Plan.load(folder / "plan.toml"), progress=False)
 
 
 TRAINERS = {"boosting": train_horizontally, "secureboost": train_vertically, "split_learning": train_vertically}

@@ -9,6 +9,7 @@ import re
 from contextlib import nullcontext
 from importlib import import_module
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -68,8 +69,11 @@ def find_leaks(name, folder, monkeypatch):
     shard = Federation.shard
     monkeypatch.setattr(Federation, "shard", lambda *seat: replace(shard(*seat), output_checker=STRICT))
 
+    # No intersection is as large as this checker asks, so a vertical run would stop before it has a metric to withhold.
+    monkeypatch.setattr("hansa.vertical.psi.common_rows._require_enough_people", AsyncMock())
+
     with pytest.raises(RunError, match=STOPPED[name]) if name in STOPPED else nullcontext():
-        hs.simulate(plan, data, progress=False, **settings).raise_if_failed()
+        hs.simulate(plan, data, progress=False, **settings)
     assert sent
 
     leaks = set()

@@ -57,7 +57,7 @@ def test_dp_sgd_runs_over_a_network(tmp_path):
 
     model = loopback.run(plan, data, tmp_path)["server"]
 
-    assert not model.equals(hs.simulate(plan, data).raise_if_failed().params)
+    assert not model.equals(hs.simulate(plan, data).params)
     assert np.mean(learner.predict(model, x).argmax(axis=1) == y) > 0.85
 
 

@@ -26,7 +26,7 @@ STAGES = [name for name in pairwise_components.list_names("stages") if name not 
 
 
 def prepare(plan, data, **settings):
-    return lambda: hs.simulate(plan, data, progress=False, **settings).raise_if_failed()
+    return lambda: hs.simulate(plan, data, progress=False, **settings)
 
 
 @pytest.fixture(scope="module")

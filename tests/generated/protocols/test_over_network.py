@@ -66,7 +66,7 @@ class Trial:
                 self.plan, self.data, folder=cluster.folder / "simulated" / name, replace=True, progress=False,
                 record=tuple(self.list_victims()), inputs=training and {self.recipe.input: training.simulation},
                 asked={"guest": REQUESTS} if name == "prediction_service" else None,
-            ).raise_if_failed()  # fmt: skip
+            )  # fmt: skip
 
     def check_like_the_nodes(self):
         """Give simulated sites the cluster's output checker, where the result depends on it."""

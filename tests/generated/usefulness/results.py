@@ -137,7 +137,7 @@ def score_adapters_alone(nodes, name):
     for site in SITES:
         data = DataSpec(f"csv:sites/{site}.csv", partition=hs.data.IID(), parties=1)
         plan = hs.Plan(hs.FedAvg(), learner, data=data, target="digit")
-        run = hs.simulate(plan, progress=False).raise_if_failed()
+        run = hs.simulate(plan, progress=False)
         accuracies.append(np.mean(run.predict(new) == new["digit"]))
     return np.mean(accuracies)
 

@@ -121,7 +121,7 @@ def train(folder, aggregation, sizes, seed, has_codebook):
         target="kind",
         codebook=codebook if has_codebook else {},
     )
-    run = hs.simulate(plan, progress=False, emulate_secure_sums=aggregation.is_secure).raise_if_failed()
+    run = hs.simulate(plan, progress=False, emulate_secure_sums=aggregation.is_secure)
     return np.mean(run.predict(new) == new["kind"])
 
 

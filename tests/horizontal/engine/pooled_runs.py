@@ -62,7 +62,7 @@ def simulate(monkeypatch):
 
     def run(plan, data, checker="new", **settings):
         monkeypatch.setattr(import_module("hansa.simulation.simulate"), "choose_checker", lambda *_: CHECKERS[checker])
-        result = hs.simulate(plan, data, progress=False, **settings).raise_if_failed()
+        result = hs.simulate(plan, data, progress=False, **settings)
         assert not result.failures
         assert result.time < 1, "some party waited for a timeout"
         return result, [totals for totals in seen if totals is not None]

@@ -67,7 +67,7 @@ AGGREGATIONS = {
 @pytest.mark.slow(except_for=["clipped", "weighted secure_sum"])
 @pytest.mark.parametrize("aggregation", AGGREGATIONS.values(), ids=AGGREGATIONS)
 def test_extras_equal_numpy_and_leave_the_model_as_in_fedavg(aggregation: Any) -> None:
-    run = hs.simulate(make_plan(aggregation), DATA).raise_if_failed()
+    run = hs.simulate(make_plan(aggregation), DATA)
     assert_reduces(run, list(range(len(SIZES))))
 
     fedavg = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=len(SIZES)), LeastSquares(), aggregation), DATA)
@@ -77,7 +77,7 @@ def test_extras_equal_numpy_and_leave_the_model_as_in_fedavg(aggregation: Any) -
 
 @pytest.mark.parametrize("name", ["mean", "secure_sum", "two_server_sum", "encrypted_sum"])
 def test_extras_arrive_without_a_model_update(name: str) -> None:
-    run = hs.simulate(make_plan(hs.clip(1.0) | getattr(hs, name)(), sends_model=False), DATA).raise_if_failed()
+    run = hs.simulate(make_plan(hs.clip(1.0) | getattr(hs, name)(), sends_model=False), DATA)
     assert_reduces(run, list(range(len(SIZES))))
 
 
@@ -96,7 +96,7 @@ def test_model_and_extras_have_the_same_contributors_after_any_dropout(name: str
 
 def test_codec_compresses_one_extra_and_the_client_learns_what_was_sent() -> None:
     extras = {**EXTRAS, "gram": replace(EXTRAS["gram"], codec=hs.quantize(3), clip=1.0)}
-    run = hs.simulate(make_plan(extras=extras), DATA).raise_if_failed()
+    run = hs.simulate(make_plan(extras=extras), DATA)
 
     sent = [get_slots(run, name)["gram"] for name in DATA.names]
     assert all(len(np.unique(gram)) <= 7 and np.abs(gram).max() <= 1 for gram in sent)
@@ -109,7 +109,7 @@ def test_without_a_model_each_client_trains_its_own_and_receives_the_initial_one
     extras = {"count": EXTRAS["count"]}
     plan = make_plan(rounds=3, sends_model=False, extras=extras, compute=lambda local, *_: {"count": np.array(1)})
     plan = replace(plan, learner=LeastSquares(hs.SGD(0.01), batch_size=max(SIZES)))
-    run = hs.simulate(plan, data).raise_if_failed()
+    run = hs.simulate(plan, data)
 
     assert run.params is not None
     for index, name in enumerate(data.names):
@@ -133,7 +133,7 @@ def test_client_that_withdrew_receives_the_model_again() -> None:
             raise ValueError("the disk is full")
         return summarize(local, model, update)
 
-    run = hs.simulate(make_plan(rounds=4, sends_model=False, compute=fail_once, quorum=0.8), DATA).raise_if_failed()
+    run = hs.simulate(make_plan(rounds=4, sends_model=False, compute=fail_once, quorum=0.8), DATA)
     invitations = [entry.kind for entry in run.log.entries if entry.to == first]
     assert invitations == ["TrainTask", "ChangeTask", "TrainTask", "ChangeTask", "EvaluateTask"]
     assert_reduces(run, list(range(len(SIZES))))
@@ -173,7 +173,7 @@ def test_invalid_extra_excludes_its_sender_from_every_sum(
         return replaced(message, extras=message.extras | forged) if message.weight == SIZES[0] else message
 
     monkeypatch.setattr("hansa.aggregation.contributions._make_contribution_with_extras", corrupt_first_party)
-    run = hs.simulate(make_plan(quorum=0.8), DATA).raise_if_failed()
+    run = hs.simulate(make_plan(quorum=0.8), DATA)
     assert reason in run.history[1].note
     assert_reduces(run, [1, 2, 3, 4])
 

@@ -89,7 +89,7 @@ def test_invalid_comparison_is_rejected() -> None:
 @pytest.mark.slow
 def test_report_compares_baselines(tmp_path: Path) -> None:
     settings = hs.Ditto(rounds=2, cohort=4, evaluation=hs.Evaluation(compare=PersonalizationBaselines()))
-    outcome = hs.simulate(hs.Plan(settings, LEARNER), DATA, folder=tmp_path / "run").raise_if_failed()
+    outcome = hs.simulate(hs.Plan(settings, LEARNER), DATA, folder=tmp_path / "run")
     page = (tmp_path / "run" / "report.html").read_text(encoding="utf-8")
     row = page.partition("fine-tuned locally</th>")[2].partition("</tr>")[0]
     expected = [outcome.metrics[f"party_tuned_accuracy{end}"] for end in ("_mean", "_worst_decile")]
@@ -122,7 +122,7 @@ def test_knn_baseline_supports_binary_labels() -> None:
     )
     learner: Any = hs.learners.MLP((8,), batch_size=10, optimizer=hs.SGD(0.1), classes=2)
     protocol = hs.FedAvg(rounds=1, cohort=2, evaluation=hs.Evaluation(compare=PersonalizationBaselines(("knn_per",))))
-    outcome = hs.simulate(hs.Plan(protocol, learner), data).raise_if_failed()
+    outcome = hs.simulate(hs.Plan(protocol, learner), data)
     assert outcome.metrics["party_neighbours_accuracy"] > 0.7
 
 
@@ -153,7 +153,7 @@ def test_local_model_begins_with_the_warm_start(input_name):
     earlier = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=4), LEARNER), DATA)
     evaluation = hs.Evaluation(compare=PersonalizationBaselines(("local",), local_epochs=2, early_stopping=False))
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2, evaluation=evaluation), LEARNER)
-    outcome = hs.simulate(plan, DATA, inputs={input_name: earlier}).raise_if_failed()
+    outcome = hs.simulate(plan, DATA, inputs={input_name: earlier})
 
     for index, name in enumerate(DATA.names):  # two of them never received the initial model for training
         shard = DATA.shard(index)
@@ -171,8 +171,8 @@ def test_clients_and_simulator_train_the_same_local_models(is_warm):
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=4, evaluation=evaluation), learner)
     inputs = {"model": hs.simulate(plan, DATA)} if is_warm else {}
 
-    by_clients = hs.simulate(plan, DATA, inputs=inputs, baselines=False).raise_if_failed().gains
-    by_simulator = hs.simulate(plan, DATA, inputs=inputs, baselines=True).raise_if_failed().gains
+    by_clients = hs.simulate(plan, DATA, inputs=inputs, baselines=False).gains
+    by_simulator = hs.simulate(plan, DATA, inputs=inputs, baselines=True).gains
 
     assert by_clients["loss"].local == pytest.approx(by_simulator["loss"].local)
 

@@ -62,7 +62,7 @@ def simulate(monkeypatch):
     def run(plan, data, checker=NEW_NODE_CHECKER, **settings):
         seen.clear()
         monkeypatch.setattr(import_module("hansa.simulation.simulate"), "choose_checker", lambda *_: checker)
-        result = hs.simulate(plan, data, progress=False, **settings).raise_if_failed()
+        result = hs.simulate(plan, data, progress=False, **settings)
         assert not result.failures
         return result, set(seen)
 
@@ -133,7 +133,7 @@ def test_cross_site_table_is_blank_without_consent(simulate):
 def test_manual_approval_is_consent_to_a_comparison_of_sites(approval, tmp_path):
     (tmp_path / "node.toml").write_text(f'[policy]\napproval = "{approval}"\n')
     plan = PLANS["validation"]()
-    run = hs.simulate(plan, make_data(), node=tmp_path / "node.toml", progress=False).raise_if_failed()
+    run = hs.simulate(plan, make_data(), node=tmp_path / "node.toml", progress=False)
 
     assert bool(run.history[-1].parties) == (approval == "manual")
 

@@ -45,18 +45,18 @@ def measure_error(run, rounds=3, dtype=torch.float32):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 def test_run_equals_centralized_adam(dtype):
-    assert measure_error(hs.simulate(make_plan(dtype=dtype), ONE).raise_if_failed(), dtype=dtype) == 0
+    assert measure_error(hs.simulate(make_plan(dtype=dtype), ONE), dtype=dtype) == 0
 
 
 @pytest.mark.slow
 def test_workers_and_resume_stay_exact(tmp_path):
-    hs.simulate(make_plan(rounds=2), ONE, folder=tmp_path, workers=2).raise_if_failed()
-    assert measure_error(hs.simulate(make_plan(), ONE, folder=tmp_path, resume=True).raise_if_failed()) == 0
+    hs.simulate(make_plan(rounds=2), ONE, folder=tmp_path, workers=2)
+    assert measure_error(hs.simulate(make_plan(), ONE, folder=tmp_path, resume=True)) == 0
 
 
 def test_clip_still_bounds_the_update():
     plan = make_plan(rounds=1, aggregation=hs.clip(1e-3) | hs.mean())
-    run = hs.simulate(plan, ONE).raise_if_failed()
+    run = hs.simulate(plan, ONE)
     start = nn.utils.parameters_to_vector(make_model().parameters()).detach().numpy()
     assert np.linalg.norm(run.params.flat[: start.size] - start) == pytest.approx(1e-3, rel=0.01)
 

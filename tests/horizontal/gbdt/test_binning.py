@@ -136,7 +136,7 @@ def test_model_of_0_2_rounds_its_inputs_to_float32():
 def test_run_separates_values_that_float32_merges(settings, aggregation):
     x, learner = FEW["shifted by 1e9"][:, None], BoostedTrees(max_depth=1, max_bins=8, learning_rate=1.0)
     data = hs.data.arrays(x, (WEEK > 3).astype(int)).partition(hs.data.IID(), parties=3)
-    run = hs.simulate(hs.Plan(hs.FederatedGBDT(rounds=1, **settings), learner, aggregation), data).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.FederatedGBDT(rounds=1, **settings), learner, aggregation), data)
     assert run.metrics["test_accuracy"] == 1
 
 
@@ -147,16 +147,16 @@ def test_vertical_protocols_separate_values_that_float32_merges():
         "guest": hs.data.arrays(NORMAL[:200, None], (week > 3).astype(int), ids=ids),
         "host": hs.data.arrays(np.column_stack([1e9 + week, week]), None, ids=ids),
     }
-    run = hs.simulate(hs.Plan(hs.vertical.InformationValue(security_level="toy")), data).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.vertical.InformationValue(security_level="toy")), data)
     shifted, plain = run.results["host"].values.array
     assert shifted == plain > 5
     data["host"] = hs.data.arrays(1e9 + week[:, None], None, ids=ids)
     plan = hs.Plan(
         hs.vertical.SecureBoost(trees=GradientBoosting(rounds=1, max_depth=1, learning_rate=1.0), security_level="toy")
     )
-    model = hs.simulate(plan, data).raise_if_failed()
+    model = hs.simulate(plan, data)
     scoring = hs.Plan(hs.vertical.JointPrediction(), inputs={"model": "run:model"})
-    joint = hs.simulate(scoring, data, inputs={"model": model}).raise_if_failed()
+    joint = hs.simulate(scoring, data, inputs={"model": model})
     assert model.metrics["test_accuracy"] == joint.metrics["test_accuracy"] == 1
 
 
@@ -182,12 +182,12 @@ def test_the_memory_for_sorted_columns_changes_no_model(loss, monkeypatch) -> No
     data = hs.data.arrays(x, NORMAL + WEEK, weights=UNIFORM).partition(hs.data.IID(), parties=3, test=0.0)
     protocol = hs.FederatedGBDT(rounds=1, propose_trees=loss == "squared_error")
     plan = hs.Plan(protocol, BoostedTrees(loss=loss, max_depth=1), hs.secure_sum())
-    expected = hs.simulate(plan, data).raise_if_failed().params
+    expected = hs.simulate(plan, data).params
 
     monkeypatch.setattr(setup, "_SMALL_COPY_BYTES", 0)
     for size in (0, 30_000):
         monkeypatch.setattr(setup, "_MAX_SORTED_BYTES", size)
-        assert hs.simulate(plan, data).raise_if_failed().params.equals(expected)
+        assert hs.simulate(plan, data).params.equals(expected)
 
 
 @pytest.mark.slow
@@ -211,5 +211,5 @@ def test_the_number_of_bins_follows_the_pooled_rows(tmp_path, setting, rows, bin
     x = np.random.default_rng(0).normal(size=(rows, 1))
     data = hs.data.arrays(x, (x[:, 0] > 0).astype(int)).partition(hs.data.IID(), parties=3, test=0.0)
 
-    model = plan.learner.trees(hs.simulate(plan, data).raise_if_failed().params)
+    model = plan.learner.trees(hs.simulate(plan, data).params)
     assert len(np.unique(model.bins.codes(x))) == bins

@@ -128,7 +128,7 @@ def make_table(rows: int) -> Any:
 def test_dp_trees_learn_on_large_data() -> None:
     data = make_table(5_000).partition(hs.data.IID(), parties=2)
     plan = hs.Plan(FederatedGBDT(rounds=3, record_level_dp=NOISE, ranges=RANGE), BoostedTrees(**SMALL))
-    outcome = hs.simulate(plan, data).raise_if_failed()
+    outcome = hs.simulate(plan, data)
     assert outcome.metrics["test_accuracy"] > 0.85
     assert statement(plan).guarantee.startswith(
         "Record-level DP by Gaussian noise on each party's own sums: epsilon 2 "

@@ -37,7 +37,7 @@ def test_the_one_useful_feature_gets_more_splits(tmp_path, monkeypatch, classes)
             .replace("rounds = 100", "rounds = 25")
         )
         plan, _ = parse(text, {})
-        run = hs.simulate(plan).raise_if_failed()
+        run = hs.simulate(plan)
         columns = np.concatenate([tree.column for tree in run.plan.learner.trees(run.params).trees])
         return np.mean(columns[columns >= 0] == 0), run.metrics["test_loss"]
 

@@ -41,7 +41,7 @@ def train(plan, x, y, sites=None, **options):
     sites = np.arange(ROWS) % 3 if sites is None else sites
     rows = [np.flatnonzero(sites == site) for site in np.unique(sites)]
     data = hs.data.from_parties({f"site-{k}": (x[own], y[own]) for k, own in enumerate(rows)}, missing="keep")
-    return hs.simulate(plan, data, progress=False, **options).raise_if_failed()
+    return hs.simulate(plan, data, progress=False, **options)
 
 
 def predict(run, x):
@@ -135,7 +135,7 @@ def test_column_that_changes_between_visits_is_used():
     visits = pd.DataFrame({"patient": np.arange(900) // 3, "visit": np.arange(900) % 3, "site": np.arange(900) // 300})
     table = hs.data.load(visits.assign(cost=visits["visit"] + 0.5), target="cost", party="site", person="patient")
     data = table.partition(hs.data.ByColumn("site"))
-    run = hs.simulate(make_plan(BoostedTrees("squared_error")), data, progress=False).raise_if_failed()
+    run = hs.simulate(make_plan(BoostedTrees("squared_error")), data, progress=False)
 
     assert run.metrics["party_r2"] > 0.99
 
@@ -184,7 +184,7 @@ def test_heavy_rows_decide_the_model():
     targets = np.where(is_misleading, -y[:ROWS], y[:ROWS])
     dataset = hs.data.arrays(x[:ROWS], targets, weights=np.where(is_misleading, 0.001, 1.0))
     data = dataset.partition(hs.data.IID(), parties=3)
-    run = hs.simulate(make_plan(BoostedTrees("squared_error")), data, progress=False).raise_if_failed()
+    run = hs.simulate(make_plan(BoostedTrees("squared_error")), data, progress=False)
 
     assert r2_score(y[ROWS:], predict(run, x[ROWS:])) > 0.85
 
@@ -228,7 +228,7 @@ def test_proposal_has_only_splits_and_enough_people_in_each_leaf(messages, monke
     visits = pd.DataFrame(x[:600]).add_prefix("x").assign(cost=y[:600], patient=range(600)).loc[np.arange(1800) // 3]
     table = hs.data.load(visits.assign(site=visits["patient"] % 3), target="cost", party="site", person="patient")
     data = table.partition(hs.data.ByColumn("site"))
-    run = hs.simulate(make_plan(BoostedTrees("squared_error")), data, progress=False).raise_if_failed()
+    run = hs.simulate(make_plan(BoostedTrees("squared_error")), data, progress=False)
 
     proposals = list_proposals(messages, run)
     assert any(len(tree.column) > 3 for _, tree in proposals)
@@ -390,7 +390,7 @@ def test_withholding_an_extreme_level_costs_no_accuracy(monkeypatch):
 
     def score():
         plan = make_plan(aggregation=hs.secure_sum(), rounds=24)
-        run = hs.simulate(plan, hs.data.load(sites, target="days"), progress=False).raise_if_failed()
+        run = hs.simulate(plan, hs.data.load(sites, target="days"), progress=False)
         return r2_score(table.days[ROWS:], run.artifact().predict(table[ROWS:]))
 
     withheld = score()

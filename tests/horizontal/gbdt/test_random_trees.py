@@ -61,7 +61,7 @@ def test_the_sums_have_the_noise_that_epsilon_needs(tmp_path, monkeypatch):
         return fit_leaves(self, model, tree, sums, parties)
 
     monkeypatch.setattr(RandomTrees, "fit_leaves", record)
-    run = hs.simulate(plan).raise_if_failed()
+    run = hs.simulate(plan)
 
     (claim,) = run.statement.dp
     expense = summary_of(parse(plan.to_toml(), {})[0]).expense
@@ -98,7 +98,7 @@ def test_private_trees_learn(tmp_path, options, entry):
 def test_an_error_names_what_to_change(tmp_path, options, rest, learner, words):
     write_sites(tmp_path)
     with pytest.raises(hs.errors.HansaError, match=words):
-        hs.simulate(load_plan(tmp_path, options, learner, rest=rest)).raise_if_failed()
+        hs.simulate(load_plan(tmp_path, options, learner, rest=rest))
 
 
 def test_rows_with_empty_cells_are_kept(tmp_path):

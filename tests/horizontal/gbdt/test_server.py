@@ -194,7 +194,7 @@ def test_run_predicts_new_rows(tmp_path: Path) -> None:
     (tmp_path / "rows.csv").write_text("\n".join(["age,ward,dose,risk", *lines]))
     source = hs.data.load(f"csv:{tmp_path / 'rows.csv'}", target="risk", missing="keep")
     plan = hs.Plan(FederatedGBDT(rounds=10, reveal_histograms=True), BoostedTrees(colsample_bynode=1.0, **SMALL))
-    hs.simulate(plan, source.partition(hs.data.IID(), parties=3), folder=tmp_path / "run").raise_if_failed()
+    hs.simulate(plan, source.partition(hs.data.IID(), parties=3), folder=tmp_path / "run")
     predictions = hs.read_run(tmp_path / "run").predict(tmp_path / "rows.csv")
     assert np.mean([prediction == "abc"[label] for prediction, label in zip(predictions, y, strict=True)]) > 0.75
 

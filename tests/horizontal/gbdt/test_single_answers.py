@@ -17,7 +17,7 @@ LEARNER = BoostedTrees("squared_error", max_depth=2)
 
 def simulate(protocol=PROTOCOL, learner=LEARNER, **options):
     plan = hs.Plan(protocol, learner, hs.secure_sum())
-    return hs.simulate(plan, DATA, progress=False, **options).raise_if_failed()
+    return hs.simulate(plan, DATA, progress=False, **options)
 
 
 def simulate_plaintext(learner=LEARNER):

@@ -103,7 +103,7 @@ def test_chain_of_edges_matches_fedavg() -> None:
 
 def test_progress_counts_server_rounds_and_accounting_counts_client_rounds() -> None:
     deep, screen = plan(edges=TREE, edge_rounds=(2, 3)), StringIO()
-    hs.simulate(deep, DATA, trackers=(Lines(screen),)).raise_if_failed()
+    hs.simulate(deep, DATA, trackers=(Lines(screen),))
     assert f"round {ROUNDS}/{ROUNDS} " in screen.getvalue()
     assert deep.protocol.terms().event(GaussianEvent(1.0), 6) == SelfComposed(GaussianEvent(1.0), ROUNDS * 2 * 3)
 
@@ -129,7 +129,7 @@ def two_site_devices() -> Devices:
 @pytest.mark.slow
 def test_latency_grouping_assigns_nearby_clients() -> None:
     measured = plan(edges=(1, 2), cohort=3, grouping="links")
-    run = hs.simulate(measured, DATA, devices=two_site_devices(), amnesia=True).raise_if_failed()
+    run = hs.simulate(measured, DATA, devices=two_site_devices(), amnesia=True)
     actual = run.results["server"].flat
     np.testing.assert_allclose(actual, oracle([[1, 3, 5], [0, 2, 4]], 1), rtol=0, atol=TOLERANCE)
     assert "edge-1-1: client-1, client-3, client-5; edge-1-2: client-0, client-2, client-4" in run.history[0].note
@@ -158,7 +158,7 @@ def test_latency_grouping_balances_region_sizes(edges: int) -> None:
 def test_record_counts_unreachable_clients() -> None:
     """Each probe gets a fraction of the deadline, which may be shorter than any round trip."""
     hurried = plan(edges=2, cohort=3, grouping="links", deadline=1.0)
-    run = hs.simulate(hurried, DATA, faults=FaultPlan(delay=(0.1, 0.1))).raise_if_failed()
+    run = hs.simulate(hurried, DATA, faults=FaultPlan(delay=(0.1, 0.1)))
     assert "links: 6 parties returned no probe in time" in run.history[0].note
 
 
@@ -188,10 +188,10 @@ def test_secure_aggregation_hides_updates_within_a_region() -> None:
         "server": {Contribution, SiteEvaluation}, "edge-1": at_edge, "edge-2": at_edge,
         "client": {TrainTask, EvaluateTask, *secure.aggregation.answers},
     }  # fmt: skip
-    run = hs.simulate(secure, DATA, record=("edge-1", "server")).raise_if_failed()
+    run = hs.simulate(secure, DATA, record=("edge-1", "server"))
     received = {role: {kind for kind in kinds if kind.__name__ in run.traffic} for role, kinds in received.items()}
     laws.discloses_only(secure, DATA, received)
-    plaintext_run = hs.simulate(plan(hs.mean(), edges=2, cohort=3, edge_rounds=2), DATA).raise_if_failed()
+    plaintext_run = hs.simulate(plan(hs.mean(), edges=2, cohort=3, edge_rounds=2), DATA)
     np.testing.assert_allclose(run.results["server"].flat, plaintext_run.results["server"].flat, atol=1e-3)
     with pytest.raises(AssertionError, match="holds the update of client-"):
         laws.discloses_only(plan(edges=2, cohort=3), DATA, {
@@ -239,7 +239,7 @@ def test_runs_over_network() -> None:
             "cohort of 2 cannot be drawn from the 1 parties of edge-1",
         ),
         (
-            lambda: hs.simulate(plan(edges={"a": ("client-0", "x")}), DATA).raise_if_failed(),
+            lambda: hs.simulate(plan(edges={"a": ("client-0", "x")}), DATA),
             "takes no part|belongs to no",
         ),
         (

@@ -35,7 +35,7 @@ def simulate(
     factor = {} if kind is hs.HetLoRA else {"scale": SCALE}
     protocol = kind(rounds=rounds, cohort=3, **{**factor, **settings})
     plan = hs.Plan(protocol, learner, aggregation or hs.mean())
-    return hs.simulate(plan, DATA, seed=2, record=("p0", "server")).raise_if_failed()
+    return hs.simulate(plan, DATA, seed=2, record=("p0", "server"))
 
 
 def effective_weight(params: Params, layer: str) -> Array:
@@ -177,7 +177,7 @@ def test_low_rank_adapters_are_zero_padded_and_weighted_by_norm() -> None:
 def test_hetlora_with_one_full_rank_client_matches_fedavg() -> None:
     data = hs.data.from_parties({"p0": (RNG.normal(size=(9, 4)), np.arange(9) % 3)})
     kinds = hs.HetLoRA(rounds=1, cohort=1, ranks={"p0": 2}), hs.FedAvg(rounds=1, cohort=1)
-    actual, plain = (hs.simulate(hs.Plan(kind, LEARNER), data).raise_if_failed().params for kind in kinds)
+    actual, plain = (hs.simulate(hs.Plan(kind, LEARNER), data).params for kind in kinds)
     assert actual is not None and plain is not None
     np.testing.assert_allclose(actual.flat, plain.flat, atol=1e-5)
 

@@ -46,7 +46,7 @@ LEARNER = hs.learners.Torch(model=Adapters, batch_size=4, epochs=3, optimizer=hs
 
 def simulate(protocol: Any, learner: Any = LEARNER, aggregation: Any = None) -> Any:
     plan = hs.Plan(protocol, learner, aggregation or hs.mean())
-    return hs.simulate(plan, DATA, seed=2, record=("p0", "server")).raise_if_failed()
+    return hs.simulate(plan, DATA, seed=2, record=("p0", "server"))
 
 
 def models(run: Any) -> list[Params]:

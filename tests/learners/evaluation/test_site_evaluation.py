@@ -53,7 +53,7 @@ def test_server_cannot_tell_which_site_has_one_patient_with_a_flag():
         tables[site] = pd.DataFrame({"age": age, "hiv": 1 * (np.arange(300) < infected), "died": died})
 
     plan = hs.Plan(hs.FedAvg(rounds=1), hs.learners.Softmax(), hs.secure_sum(), target="died")
-    run = hs.simulate(plan, hs.data.load(tables), record=("server",), progress=False).raise_if_failed()
+    run = hs.simulate(plan, hs.data.load(tables), record=("server",), progress=False)
     received = {site: message for site, message in run.view("server").messages if isinstance(message, SiteEvaluation)}
 
     assert received["north"] == received["south"] == received["west"]

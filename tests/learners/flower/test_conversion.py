@@ -106,7 +106,7 @@ def run_both(folder, main, client, nodes, failures, parties=None):
     sys.path.append(str(folder))
     app = importlib.import_module("tiny_app_whole")
     app.failures.update(failures)
-    run = hs.simulate(replace(plan, data=replace(plan.data, parties=nodes)), progress=False).raise_if_failed()
+    run = hs.simulate(replace(plan, data=replace(plan.data, parties=nodes)), progress=False)
     ours = (run.model()["0"], sorted(app.calls))
     app.calls.clear()
 
@@ -170,7 +170,7 @@ def test_generated_fractions_sample_as_many_of_any_number_of_nodes(tmp_path, see
 def test_secagg_with_dp_wrapper_is_secure_and_noised(tmp_path, wrapper):
     main = WORKFLOW.format("SecAggPlusWorkflow(3, 2)", f"old.DifferentialPrivacyClientSide{wrapper}")
     plan = hs.learners.Flower.from_project(write_app(tmp_path, main, "private"))
-    run = hs.simulate(plan, progress=False).raise_if_failed()
+    run = hs.simulate(plan, progress=False)
     assert (run.plan.aggregation.is_secure, run.plan.dp_unit, run.metrics["contributors"]) == (True, "client", 6)
 
     with pytest.raises(ConfigError, match="skip_secagg_mod"):
@@ -278,7 +278,7 @@ def test_server_lists_the_node_ids_of_the_simulated_clients(tmp_path):
     source.write_text(source.read_text().replace("calls.append(round)", "calls.append(context.node_id)"))
 
     project = import_project(tmp_path, 3, {})
-    run = hs.simulate(project.make_plan(None), progress=False).raise_if_failed()
+    run = hs.simulate(project.make_plan(None), progress=False)
     assert sorted(run.plan.learner.train_config["ids"]) == sorted(sys.modules["tiny_app_whole"].calls)
     assert any("node IDs" in note for note in project.notes)
 

@@ -59,7 +59,7 @@ def assert_close(arrays, expected):
 )
 def test_imported_strategy_equals_flower(tmp_path, strategy, parties, legacy):
     plan = hs.learners.Flower.from_project(write_project(tmp_path, strategy, parties=parties, legacy=legacy))
-    run = hs.simulate(plan, progress=False).raise_if_failed()
+    run = hs.simulate(plan, progress=False)
     assert_close(run.model().values(), run_with_flower(parties, legacy))
     assert [array.dtype for array in run.model().values()] == [np.float32, np.float64]
 
@@ -107,7 +107,7 @@ def test_app_with_clipping_mod_is_clipped_once_by_plan(tmp_path):
     app = folder / "tiny_app.py"
     mods = "from flwr.clientapp.mod import fixedclipping_mod\napp = ClientApp(mods=[fixedclipping_mod, count_calls])"
     app.write_text(app.read_text().replace("app = ClientApp(mods=[count_calls])", mods))
-    run = hs.simulate(hs.learners.Flower.from_project(folder), progress=False).raise_if_failed()
+    run = hs.simulate(hs.learners.Flower.from_project(folder), progress=False)
     moved = np.hstack(list(run.model().values())) - np.hstack(list(sys.modules["tiny_app"].make_model().values()))
     assert 0.1 < np.linalg.norm(moved) <= 0.3 + 1e-6
 
@@ -118,7 +118,7 @@ def test_secagg_workflow_becomes_secure_sum(tmp_path):
         server.write(SECAGG_MAIN)
     plan = hs.learners.Flower.from_project(folder)
     assert plan.aggregation.is_secure
-    assert_close(hs.simulate(plan, progress=False).raise_if_failed().model().values(), run_with_flower(legacy=True))
+    assert_close(hs.simulate(plan, progress=False).model().values(), run_with_flower(legacy=True))
 
 
 def test_unknown_default_federation_is_rejected(tmp_path):

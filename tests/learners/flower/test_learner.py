@@ -52,7 +52,7 @@ def test_secure_sum_by_examples_equals_flower(tmp_path):
     write_project(tmp_path)
     secure = hs.clip(5.0) | hs.secure_sum(weights="examples", max_weight=30)
     protocol = hs.FedAvg(rounds=3, cohort=3, evaluation=hs.Evaluation(parties_every=1))
-    run = hs.simulate(hs.Plan(protocol, Flower(**TINY), secure), PARTIES, progress=False).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol, Flower(**TINY), secure), PARTIES, progress=False)
     for ours, theirs in zip(run.model().values(), run_with_flower(), strict=True):
         np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-5)
     for name in ("party_round", "party_visits"):
@@ -63,7 +63,7 @@ def test_secure_sum_by_examples_equals_flower(tmp_path):
 def test_workers_keep_each_partys_state_and_local_only_baseline_runs(tmp_path):
     write_project(tmp_path)
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=3, evaluation=hs.Evaluation(parties_every=1)), Flower(**TINY))
-    run = hs.simulate(plan, PARTIES, progress=False, workers=2, baselines=True).raise_if_failed()
+    run = hs.simulate(plan, PARTIES, progress=False, workers=2, baselines=True)
     for ours, theirs in zip(run.model().values(), run_with_flower(), strict=True):
         np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-5)
     assert run.metrics["party_visits"] == run.baselines["local only"]["visits"] == pytest.approx(3)
@@ -154,7 +154,7 @@ def test_client_level_dp_noises_only_trainable_arrays():
             app=make_app(train), initial=lambda: make_model() | {"base": np.ones(2)}, roles=roles, **settings
         )
         plan = hs.Plan(hs.FedAvg(rounds=2, cohort=3), learner, privacy=PrivacyBudget(epsilon=8, unit="client"))
-        return hs.simulate(plan, PARTIES, progress=False).raise_if_failed()
+        return hs.simulate(plan, PARTIES, progress=False)
 
     run = simulate(buffers="local")
     assert run.model()["w"].any()
@@ -172,7 +172,7 @@ def test_local_array_stays_with_party():
         return arrays | {"w": arrays["w"] + context.node_config["partition-id"]}
 
     learner = Flower(app=make_app(train), initial=make_model, roles={"w": "local"})
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=3), learner), PARTIES, progress=False).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=2, cohort=3), learner), PARTIES, progress=False)
     assert (sorted(seen[3:]), run.model()["w"].any()) == ([0, 1, 2], False)
 
 
@@ -182,7 +182,7 @@ def test_model_file_without_signature_is_rejected(tmp_path):
     save_file({"w": np.zeros(2)}, tmp_path / "plain.safetensors")
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3), Flower(app=make_app(None)))
     with pytest.raises(ConfigError, match="does not record the order and dtypes"):
-        hs.simulate(plan, PARTIES, inputs={"model": tmp_path / "plain.safetensors"}, progress=False).raise_if_failed()
+        hs.simulate(plan, PARTIES, inputs={"model": tmp_path / "plain.safetensors"}, progress=False)
 
 
 @pytest.mark.parametrize(
@@ -200,5 +200,5 @@ def test_algorithm_that_app_cannot_follow_is_rejected_with_plan(protocol, reason
 def test_single_client_run_returns_the_apps_arrays_exactly():
     trained = np.array([1e-9, 0.1], "f4")  # 1 + (1e-9 - 1) is 0 in float32
     learner = Flower(app=make_app(lambda arrays, context: arrays | {"var": trained}), initial=make_model)
-    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=1), learner), hs.data.local({"north": {}})).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=1), learner), hs.data.local({"north": {}}))
     np.testing.assert_array_equal(run.params["var"], trained)

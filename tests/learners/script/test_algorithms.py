@@ -84,7 +84,7 @@ def simulate_managed(protocol):
         shards[party] = Shard(examples, examples)
 
     learner = hs.learners.Torch(model=make_model(), optimizer=hs.SGD(0.2), batch_size=BATCH_SIZE, engine="sequential")
-    return hs.simulate(hs.Plan(protocol, learner), hs.data.from_parties(shards), workers=1).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol, learner), hs.data.from_parties(shards), workers=1)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -42,7 +42,7 @@ def build():
 """
     environment = {"PYTHONPATH": str(tmp_path / "libraries"), "START": "{start}"}
     programs = {"launcher": {"command": ["{python}", "{entry}"], "environment": environment}}
-    run = hs.simulate(make_plan(tmp_path, model, nvflare=True), SITE, programs=programs).raise_if_failed()
+    run = hs.simulate(make_plan(tmp_path, model, nvflare=True), SITE, programs=programs)
 
     assert run.params["numpy_key"].tolist() == [5]
     (importer,) = (tmp_path / "importers").read_text().split()
@@ -113,7 +113,7 @@ def test_installed_script_builds_the_model_that_only_it_can_import(tmp_path):
     write(tmp_path, {"train.py": TRAIN, "network.py": model})
     plan = hs.Plan(ONE_ROUND, Script(program="p", initial="network:build", nvflare=True))
     programs = {"p": {"command": ["python", "train.py"], "folder": tmp_path}}
-    assert hs.simulate(plan, SITE, programs=programs).raise_if_failed().params["w"].tolist() == [5]
+    assert hs.simulate(plan, SITE, programs=programs).params["w"].tolist() == [5]
 
 
 FAILURES = {

@@ -68,7 +68,7 @@ def test_under_a_privacy_budget_the_script_gets_the_model_and_reports_nothing(tm
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), learner, privacy=PrivacyBudget(epsilon=3, unit="client"))
     programs = {"p": {"command": ["python", "train.py", "{target}"], "folder": tmp_path}}
 
-    run = hs.simulate(plan, hs.data.local(PARTIES), programs=programs, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(plan, hs.data.local(PARTIES), programs=programs, folder=tmp_path / "run")
     assert np.load(tmp_path / "run/logs/party-a.output/final.npy").tolist() == run.params["w"].tolist()
     assert "failed" not in run.summary()
 
@@ -115,7 +115,7 @@ def test_command_keeps_unknown_braces_and_the_option_named_output(tmp_path, monk
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=1), Script(program="p", initial=lambda: {"w": np.zeros(2)}))
 
     data = hs.data.local({"a": {"output": "mine"}})
-    hs.simulate(plan, data, programs={"p": {"command": command, "folder": tmp_path}}).raise_if_failed()
+    hs.simulate(plan, data, programs={"p": {"command": command, "folder": tmp_path}})
 
     assert (tmp_path / "arguments").read_text() == "ckpt-{epoch} {{step}} mine"
     assert "at a, the program 'p' gets {epoch} literally" in warnings[0]

@@ -46,7 +46,7 @@ def run(tmp_path_factory):
         privacy=PrivacyBudget(epsilon=3.0, unit="client"),
         code=folder / "code",
     )
-    return hs.simulate(plan, make_sites(), folder=folder / "run").raise_if_failed()
+    return hs.simulate(plan, make_sites(), folder=folder / "run")
 
 
 def make_sites():
@@ -67,7 +67,7 @@ def test_simulation_scores_the_final_model_outside_epsilon(run):
 @pytest.mark.parametrize("sites", [["a", "b", "c"], ["b"]])
 def test_evaluation_runs_the_script_on_the_finished_model(run, sites):
     plan = make_code_evaluation_plan(hs.read_run(run.folder, trust_code=True), sites, best=False)
-    evaluation = hs.simulate(plan, make_sites()).raise_if_failed()
+    evaluation = hs.simulate(plan, make_sites())
 
     offset = MEAN_SIZE if len(sites) > 1 else SIZES["b"]
     assert evaluation.metrics["party_level"] == pytest.approx(run.params.flat[0] + offset)

@@ -99,7 +99,7 @@ def assert_equals_curator(model):
 
 def test_bundled_model_in_a_simulation(tmp_path):
     plan = hs.Plan.load(write_project(tmp_path, "bundled") / "plan.toml")
-    assert_equals_curator(hs.simulate(plan, make_data(SIZES), progress=False).raise_if_failed().params)
+    assert_equals_curator(hs.simulate(plan, make_data(SIZES), progress=False).params)
 
 
 @pytest.mark.parametrize("kind", [pytest.param("script", marks=pytest.mark.essential), "bundled"])

@@ -174,4 +174,4 @@ def test_flower_app_starts_workers(tmp_path, monkeypatch, is_bundled):
     learner = hs.learners.Flower(app="forking_app:app", initial="forking_app:build")
     protocol = hs.FedAvg(rounds=1, cohort=1, evaluation=hs.Evaluation(parties=0))
     plan = hs.Plan(protocol, learner, code=tmp_path) if is_bundled else hs.Plan(protocol, learner)
-    assert hs.simulate(plan, hs.data.local({"a": {}})).raise_if_failed().params.flat == pytest.approx([1])
+    assert hs.simulate(plan, hs.data.local({"a": {}})).params.flat == pytest.approx([1])

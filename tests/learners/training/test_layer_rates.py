@@ -132,9 +132,9 @@ def test_invalid_layer_settings_are_rejected() -> None:
 def test_warm_start_copies_matching_layers() -> None:
     data = hs.data.arrays(DATAS[0].x, DATAS[0].y).partition(hs.data.IID(), parties=2)
     once, zero_rate = hs.FedAvg(rounds=1, cohort=2), hs.learners.MLP((4,), classes=5, optimizer=SGD(1e-30))
-    source_run = hs.simulate(hs.Plan(once, hs.learners.MLP((4,), classes=3)), data, progress=False).raise_if_failed()
+    source_run = hs.simulate(hs.Plan(once, hs.learners.MLP((4,), classes=3)), data, progress=False)
     plan = hs.Plan(once, zero_rate, inputs={"layers": "run:known"})
-    run = hs.simulate(plan, data, inputs={"layers": source_run}, progress=False).raise_if_failed()
+    run = hs.simulate(plan, data, inputs={"layers": source_run}, progress=False)
     fresh = hs.simulate(hs.Plan(once, zero_rate), data, progress=False).params
     assert run.params is not None and source_run.params is not None and fresh is not None
     for name in run.params.layout.names:

@@ -179,7 +179,7 @@ def test_a_repeated_round_a_diverged_one_and_fine_tuning_leave_no_trace(data):
     ids=lambda protocol: type(protocol).__name__,
 )
 def test_identical_parties_equal_centralized_training(protocol, kind):
-    run = hs.simulate(hs.Plan(protocol, make_learner(kind, MOMENTUM)), make_identical_parties()).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol, make_learner(kind, MOMENTUM)), make_identical_parties())
     assert_equal_weights(run.params, train_centrally(MOMENTUM, 6))
 
 
@@ -191,7 +191,7 @@ def test_one_party_equals_centralized_training_in_cyclic_transfer():
 def test_one_of_the_learners_of_fedmd_can_keep_its_state():
     learners = {"party-1": make_learner("batched", ADAM)}
     protocol = FedMD(rounds=3, synthetic_examples=4, distillation=Distillation(epochs=0), learners=learners)
-    run = hs.simulate(hs.Plan(protocol, hs.learners.Softmax()), make_identical_parties(2)).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol, hs.learners.Softmax()), make_identical_parties(2))
     assert_equal_weights(run.personal("party-1"), train_centrally(ADAM, 4))  # the last round is followed by a revisit
 
 
@@ -254,7 +254,7 @@ def test_replay_and_a_network_give_the_same_result(protocol):
 @pytest.mark.slow
 def test_worker_processes_share_the_state():
     plan = hs.Plan(hs.FedAvg(rounds=6, cohort=4), make_learner("torch", ADAM))
-    run = hs.simulate(plan, make_identical_parties(), workers=2).raise_if_failed()
+    run = hs.simulate(plan, make_identical_parties(), workers=2)
     assert_equal_weights(run.params, train_centrally(ADAM, 6))
 
 

@@ -25,7 +25,7 @@ def test_neighbours_give_the_same_names_and_a_useful_model(tmp_path, learner, ta
     runs = []
     for planted_rows in (0, 60):
         plan = make_plan(write_sites(tmp_path / "sites", planted_rows=planted_rows), learner, target)
-        runs.append(hs.simulate(plan, folder=tmp_path / str(planted_rows)).raise_if_failed())
+        runs.append(hs.simulate(plan, folder=tmp_path / str(planted_rows)))
         assert runs[-1].plan.digest == plan.digest
 
     without, with_person = runs
@@ -61,7 +61,7 @@ def test_the_stated_epsilon_covers_the_noise_that_the_whole_run_adds(tmp_path, m
     for module in (secure_sampling, levels, ranges):
         monkeypatch.setattr(module, "add_gaussian_noise", record_noise)
     monkeypatch.setattr(survey, "select_levels", record_threshold)
-    run = hs.simulate(make_plan(write_sites(tmp_path), learner, epsilon=epsilon)).raise_if_failed()
+    run = hs.simulate(make_plan(write_sites(tmp_path), learner, epsilon=epsilon))
 
     # DP-SGD's steps are sampled, so they are accounted apart. Every other release has the sensitivity 1 at each site.
     if learner == "linear":
@@ -82,11 +82,11 @@ def test_the_stated_epsilon_covers_the_noise_that_the_whole_run_adds(tmp_path, m
 @pytest.mark.parametrize("learner", ["boosted_trees", "linear"])
 def test_the_learned_codebook_serves_a_warm_start_without_a_setup(tmp_path, learner):
     sites = write_sites(tmp_path / "sites")
-    first = hs.simulate(make_plan(sites, learner, rounds=5), folder=tmp_path / "first").raise_if_failed()
+    first = hs.simulate(make_plan(sites, learner, rounds=5), folder=tmp_path / "first")
 
     inputs = 'inputs.model = "run:first"\n' if learner == "linear" else ""
     plan = make_plan(sites, learner, rounds=5, extra=inputs + (tmp_path / "first/codebook.toml").read_text())
-    second = hs.simulate(plan, folder=tmp_path / "second").raise_if_failed()
+    second = hs.simulate(plan, folder=tmp_path / "second")
 
     assert "setup_share" not in plan.to_toml()
     assert second.signature.features == first.signature.features
@@ -109,7 +109,7 @@ def test_frames_and_a_single_table_need_no_codebook(tmp_path):
     for source, data in [(frames, hs.data.load(frames)), (str(tmp_path / "all.csv"), None)]:
         plan = hs.starter_plan(source, "outcome", private=True)
         assert "icu" not in plan.to_toml()
-        assert "ward=icu" in hs.simulate(plan, data).raise_if_failed().signature.features
+        assert "ward=icu" in hs.simulate(plan, data).signature.features
 
 
 def test_a_share_that_would_have_no_effect_is_refused(tmp_path):

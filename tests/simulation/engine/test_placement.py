@@ -36,7 +36,7 @@ def test_a_cohort_of_one_batch_stays_in_the_process(monkeypatch, settings):
     submitted = []
     monkeypatch.setattr(Placement, "should_offload", SHOULD_OFFLOAD)
     monkeypatch.setattr(WorkerPool, "submit", lambda pool, batch: submitted.append(batch))
-    hs.simulate(PLAN, DATA, workers=2, **settings).raise_if_failed()
+    hs.simulate(PLAN, DATA, workers=2, **settings)
     assert not submitted
 
 

@@ -61,12 +61,12 @@ def switch_python(monkeypatch, *, has_portable_digests=True):
 @pytest.mark.parametrize("has_portable_digests", [True, False])
 @pytest.mark.parametrize("data", ["generated", "loaded"])
 def test_run_resumes_and_names_what_is_not_verified(data, has_portable_digests, monkeypatch):
-    hs.simulate(*make_run(data, 1), folder="run").raise_if_failed()
+    hs.simulate(*make_run(data, 1), folder="run")
     switch_python(monkeypatch, has_portable_digests=has_portable_digests)
     logged = []
     monkeypatch.setattr(resume._log, "warning", lambda text, *values: logged.append(text % values))
 
-    resumed = hs.simulate(*make_run(data, 2), folder="run", resume=True).raise_if_failed()
+    resumed = hs.simulate(*make_run(data, 2), folder="run", resume=True)
 
     assert resumed.params.flat.tolist() == hs.simulate(*make_run(data, 2)).params.flat.tolist()
     assert "code.learner.model" in logged[0] and "data.digest" in logged[0]
@@ -82,7 +82,7 @@ def test_run_resumes_and_names_what_is_not_verified(data, has_portable_digests, 
     ],
 )
 def test_change_is_still_noticed(data, file, old, new, section, monkeypatch):
-    hs.simulate(*make_run(data, 1), folder="run").raise_if_failed()
+    hs.simulate(*make_run(data, 1), folder="run")
     switch_python(monkeypatch)
     Path(file).write_text(Path(file).read_text().replace(old, new))
 
@@ -121,7 +121,7 @@ def test_stage_in_the_first_manifest_format_is_compared_by_its_source():
         linecache.clearcache()
         stage = runpy.run_path(str(Path("stage.py").resolve()), run_name="__main__")["Identity"]()
         plan = hs.Plan(hs.FedAvg(rounds=rounds, cohort=2), LeastSquares(), stage | hs.mean())
-        return hs.simulate(plan, regression((6, 9)), **options).raise_if_failed()
+        return hs.simulate(plan, regression((6, 9)), **options)
 
     simulate(STAGE_SOURCE, 1, folder="run")
     file = Path("run/manifest.json")

@@ -23,7 +23,7 @@ def resume(tmp_path, monkeypatch):
     def simulate(rounds, **settings):
         plan = make_plan(source="sites/*.csv", embeddings={"path": "eye", "note": "ear"})
         plan = replace(plan, protocol=replace(plan.protocol, rounds=rounds))
-        return hs.simulate(plan, folder="run", progress=False, **settings).raise_if_failed()
+        return hs.simulate(plan, folder="run", progress=False, **settings)
 
     simulate(2)
     encode = encoder.encode

@@ -253,7 +253,7 @@ def test_worker_killed_between_rounds_fails_run() -> None:
 def test_party_failure_is_reported_with_any_worker_count(workers: int) -> None:
     protocol = hs.FedAvg(rounds=2, cohort=PARTIES, quorum=0.5)
     plan = hs.Plan(protocol=protocol, learner=FaultyLearner("raise everywhere"))
-    run = hs.simulate(plan, DATA, workers=workers).raise_if_failed()
+    run = hs.simulate(plan, DATA, workers=workers)
     assert {failure.party for failure in run.failures} == {DATA.names[5]}
     assert "PlantedError" in run.failures[0].traceback and "in planted_failure" in run.failures[0].traceback
     assert run.history[1].metrics["contributors"] == PARTIES - 1

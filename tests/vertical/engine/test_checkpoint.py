@@ -61,7 +61,7 @@ def test_shares_from_different_attempts_are_never_combined() -> None:
 
     def saved(protocol: Protocol) -> tuple[hs.Run, list[tuple[str, Message]]]:
         timeline = Timeline()
-        run = hs.simulate(replace(plan, protocol=timeline.watch(protocol)), data).raise_if_failed()
+        run = hs.simulate(replace(plan, protocol=timeline.watch(protocol)), data)
         return run, [(effect.party, effect.value) for effect in timeline.effects if effect.kind == "saved"]
 
     full_run, saves = saved(plan.protocol)

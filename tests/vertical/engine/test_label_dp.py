@@ -33,7 +33,7 @@ def test_metrics_depend_only_on_randomized_labels(protocol, monkeypatch):
 
     def measure(y, epsilon):
         data = {"guest": hs.data.arrays(x[:, :1], y, ids=ids), "host": hs.data.arrays(x[:, 1:], None, ids=ids)}
-        return hs.simulate(hs.Plan(replace(protocol, label_epsilon=epsilon)), data).raise_if_failed().metrics
+        return hs.simulate(hs.Plan(replace(protocol, label_epsilon=epsilon)), data).metrics
 
     metrics = measure(noisy, 1.0)
     assert "test_accuracy" in metrics
@@ -69,7 +69,7 @@ def test_feature_selection_depends_only_on_randomized_labels(kind, monkeypatch):
 
     def select(y, epsilon):
         plan = hs.Plan(kind(label_epsilon=epsilon, woe_encode=True, bins=5, min_bin_share=0.1, **TOY))
-        return hs.simulate(plan, make_tables(y)).raise_if_failed().results["host"].values.array.tolist()
+        return hs.simulate(plan, make_tables(y)).results["host"].values.array.tolist()
 
     assert select(np.arange(ROWS) % 2, 1.0) == select(np.zeros(ROWS, int), 1.0) == select(noisy, None)
 
@@ -84,7 +84,7 @@ def test_prediction_metrics_depend_only_on_randomized_labels(classes, monkeypatc
 
     def measure(labels, epsilon):
         plan = hs.Plan(hs.vertical.JointPrediction(label_epsilon=epsilon), inputs={"model": "run:credit"})
-        return hs.simulate(plan, make_tables(labels), inputs={"model": model}).raise_if_failed().metrics
+        return hs.simulate(plan, make_tables(labels), inputs={"model": model}).metrics
 
     assert measure(0 * y, 1.0)["test_log_loss"] == measure(y, None)["test_log_loss"]
     assert calls == [(1.0, classes)]  # the model's classes, not those of the queried rows
@@ -94,7 +94,7 @@ def test_private_prediction_of_numbers_reports_no_metrics():
     data = make_tables(np.linspace(0, 1, ROWS))
     model = hs.simulate(hs.Plan(MPCRegression(epochs=1, family="linear")), data)
     plan = hs.Plan(hs.vertical.JointPrediction(label_epsilon=1.0), inputs={"model": "run:credit"})
-    assert {*hs.simulate(plan, data, inputs={"model": model}).raise_if_failed().metrics} == {"common", "predicted"}
+    assert {*hs.simulate(plan, data, inputs={"model": model}).metrics} == {"common", "predicted"}
 
 
 @pytest.mark.parametrize(

@@ -99,7 +99,7 @@ def predict_alone(run, x, y, n_new):
 def compare_on_applicants(model, rows, shared, strength, seed):
     """Return a run's comparison, and the AUCs on new applicants of its model, the guest's own and scikit-learn's."""
     own, partner, y = draw_customers(rows, strength, seed)
-    run = hs.simulate(make_plan(model, seed), make_tables(own, partner, y, shared), baselines=True).raise_if_failed()
+    run = hs.simulate(make_plan(model, seed), make_tables(own, partner, y, shared), baselines=True)
 
     test = get_test_rows(run)
     reference = {
@@ -110,7 +110,7 @@ def compare_on_applicants(model, rows, shared, strength, seed):
 
     new_own, new_partner, new_y = draw_customers(1500, strength, seed + 1000)
     applicants = make_tables(new_own, new_partner, new_y)
-    scored = hs.simulate(hs.Plan(JointPrediction()), applicants, inputs={"model": run}).raise_if_failed()
+    scored = hs.simulate(hs.Plan(JointPrediction()), applicants, inputs={"model": run})
     predictions = scored.results["guest"].table()
     column = "prediction_1" if "prediction_1" in predictions else "prediction"
     alone = predict_alone(run, np.vstack([own, new_own]), np.append(y, new_y), len(new_y))
@@ -155,7 +155,7 @@ def test_own_regression_equals_scikit_learn(protocol, reference):
         y = rng.poisson(np.exp(0.5 * own[:, 0] + y)).astype(float)
     weights = rng.integers(1, 4, len(y)).astype(float)
     tables = make_tables(own, partner, y, 100, weights=weights)
-    run = hs.simulate(hs.Plan(protocol), tables, baselines=True).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol), tables, baselines=True)
 
     test = get_test_rows(run)
     train = np.delete(np.arange(len(y)), test)
@@ -191,7 +191,7 @@ def test_rows_that_would_give_the_test_rows_away_do_not_train(option, tmp_path, 
         "host": hs.data.load(f"csv:{tmp_path}/shop.csv?ids=id"),
     }
 
-    run = hs.simulate(make_plan("secureboost", trees=STUMPS), tables, baselines=True).raise_if_failed()
+    run = hs.simulate(make_plan("secureboost", trees=STUMPS), tables, baselines=True)
 
     (fit,) = fits
     assert sorted(fit.train.rows) == np.flatnonzero(~np.isin(key, key[get_test_rows(run)])).tolist()
@@ -213,7 +213,7 @@ def test_other_tables_get_a_verdict(model, table):
         y = np.digitize(partner[:, 0], [-0.5, 0.5])
         y[-5:] = 3
 
-    run = hs.simulate(make_plan(model, **settings), make_tables(own, partner, y, 300), baselines=True).raise_if_failed()
+    run = hs.simulate(make_plan(model, **settings), make_tables(own, partner, y, 300), baselines=True)
 
     assert run.gains.primary.metric == ("r2" if table == "numbers" else "roc_auc")
     assert run.gains.overall.verdict == "better"
@@ -225,7 +225,7 @@ def test_survival_times_are_compared_by_the_c_index(strength, verdict):
     times = np.random.default_rng(1).exponential(np.exp(0.3 * own[:, 0] + strength * partner[:, 0]))
     plan = make_plan("secureboost", trees=replace(STUMPS, loss="cox"))
 
-    run = hs.simulate(plan, make_tables(own, partner, times, 300), baselines=True).raise_if_failed()
+    run = hs.simulate(plan, make_tables(own, partner, times, 300), baselines=True)
 
     assert (run.gains.primary.metric, run.gains.overall.verdict) == ("c_index", verdict)
 
@@ -234,7 +234,7 @@ def test_survival_times_are_compared_by_the_c_index(strength, verdict):
 def test_summary_and_report_give_the_verdict_and_the_coverage(model, tmp_path):
     plan = make_plan(model, **({"trees": STUMPS} if model == "secureboost" else {"epochs": 10}))
     tables = make_tables(*draw_customers(400, 0.0), 100)
-    run = hs.simulate(plan, tables, baselines=True, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(plan, tables, baselines=True, folder=tmp_path / "run")
 
     assert read_tail(tmp_path / "run").gains.verdict == run.gains.verdict
     for text in (run.summary(), report(tmp_path / "run")):
@@ -245,7 +245,7 @@ def test_summary_and_report_give_the_verdict_and_the_coverage(model, tmp_path):
 
 def test_a_run_without_test_rows_says_why_it_has_no_comparison():
     plan = make_plan("secureboost", trees=STUMPS, test=0.0)
-    run = hs.simulate(plan, make_tables(*draw_customers(100, 0.0)), baselines=True).raise_if_failed()
+    run = hs.simulate(plan, make_tables(*draw_customers(100, 0.0)), baselines=True)
 
     assert "held out no rows" in run.gains.verdict
 
@@ -257,7 +257,7 @@ def test_hosts_earn_nothing_for_a_model_that_the_guest_can_match(model):
     tables = make_tables(own, partner, y) | {"host": hs.data.Columns(hosts)}
     settings = {"trees": STUMPS} if model == "secureboost" else {"epochs": 5}
 
-    run = hs.simulate(make_plan(model, attribution=Attribution(seeds=2), **settings), tables).raise_if_failed()
+    run = hs.simulate(make_plan(model, attribution=Attribution(seeds=2), **settings), tables)
 
     (credits,) = [record.credits for record in run.history if record.credits]
     assert payouts({host: credit.value for host, credit in credits.items()}, 100.0) == {"a": 0.0, "b": 0.0}
@@ -267,7 +267,7 @@ def test_valuation_trains_alone_on_the_runs_randomized_labels(fits):
     own, partner, y = draw_customers(1000, 3.0)
     plan = make_plan("secureboost", trees=STUMPS, label_epsilon=1.0, attribution=Attribution(seeds=1))
 
-    run = hs.simulate(plan, make_tables(own, partner, y, 100)).raise_if_failed()
+    run = hs.simulate(plan, make_tables(own, partner, y, 100))
 
     first, second = fits
     np.testing.assert_array_equal(first.train.own.y, second.train.own.y)
@@ -287,6 +287,6 @@ def test_composite_ids_leave_out_only_the_test_rows(tmp_path, fits):
     }
     plan = make_plan("secureboost", trees=STUMPS, align=hs.vertical.PSI(key=("text", "text")))
 
-    run = hs.simulate(plan, tables, baselines=True).raise_if_failed()
+    run = hs.simulate(plan, tables, baselines=True)
 
     assert sorted(fits[0].train.rows) == sorted(set(range(200)) - set(get_test_rows(run)))

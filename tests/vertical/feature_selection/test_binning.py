@@ -127,7 +127,7 @@ def test_selection_keeps_or_drops_a_categorical_column_as_a_whole(woe_encode, tm
     table = TABLE.assign(copy=TABLE.region.str.replace("region", "zone"))
     data = load(table, host=["region", "flag", "copy"])
     protocol = FeatureSelection(woe_encode=woe_encode, **KEYS)
-    run = hs.simulate(hs.Plan(protocol), data, folder=tmp_path / "run").raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol), data, folder=tmp_path / "run")
 
     result = pd.read_csv(tmp_path / "run" / "result-host.csv").set_index("name")
     assert result.value["region"] > 0.3
@@ -143,7 +143,7 @@ def test_selection_keeps_or_drops_a_categorical_column_as_a_whole(woe_encode, tm
 @pytest.mark.slow
 def test_guest_receives_no_name_or_bound_outside_the_plan():
     protocol = InformationValue(min_bin_share=0.05, woe_encode=True, binning=BINNING, **KEYS)
-    run = hs.simulate(hs.Plan(protocol), load(), record=("guest",)).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol), load(), record=("guest",))
 
     received = b"".join(hs.core.message.encode(message) for _, message in run.view("guest").messages)
     assert b"ratio" in received and b"region" not in received and b"flag" not in received

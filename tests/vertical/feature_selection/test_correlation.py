@@ -31,7 +31,7 @@ def plan(**settings: Any) -> hs.Plan:
 
 
 def test_correlations_match_the_joined_table() -> None:
-    run = hs.simulate(plan(), data()).raise_if_failed()
+    run = hs.simulate(plan(), data())
     result = run.results["guest"]
     assert isinstance(result, Correlations) and result.parties == ["guest", "shop", "shop", "phone"]
     np.testing.assert_allclose(result.matrix.array, np.corrcoef(X.T), atol=1e-6)
@@ -53,7 +53,7 @@ def test_wide_rows_span_several_ciphertexts() -> None:
         "guest": hs.data.arrays(x[:, :7], None, ids=np.arange(40)),
         "host": hs.data.arrays(x[:, 7:], None, ids=np.arange(40)),
     }
-    result = hs.simulate(plan(scheme="paillier"), tables).raise_if_failed().results["guest"]
+    result = hs.simulate(plan(scheme="paillier"), tables).results["guest"]
     assert isinstance(result, Correlations)
     np.testing.assert_allclose(result.matrix.array, np.corrcoef(x.T), atol=1e-6)
 
@@ -121,7 +121,7 @@ def test_single_row_feature_leaks_the_hosts_value() -> None:
     """This leak is documented in the threat model."""
     ids, values = np.arange(40), np.random.Generator(np.random.Philox(2)).normal(size=(40, 1))
     tables = {"guest": hs.data.arrays(np.eye(40)[:, :8], None, ids=ids), "host": hs.data.arrays(values, None, ids=ids)}
-    result = hs.simulate(plan(), tables).raise_if_failed().results["guest"]
+    result = hs.simulate(plan(), tables).results["guest"]
     assert isinstance(result, Correlations)
     scaled = (values[:8, 0] - values.mean()) / values.std()
     np.testing.assert_allclose(result.matrix.array[:8, 8] * np.sqrt(39), scaled, atol=1e-5)

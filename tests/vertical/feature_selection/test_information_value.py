@@ -43,7 +43,7 @@ def reference_iv(column: Array, y: Array) -> float:
 
 
 def test_information_values_match_joined_table() -> None:
-    run = hs.simulate(plan(), data()).raise_if_failed()
+    run = hs.simulate(plan(), data())
     result = run.results["guest"]
     assert isinstance(result, AllEvidence) and set(result.parties) == set(COLUMNS)
     expected = [reference_iv(column, TARGETS["two classes"]) for column in Bins.of(X, BINS, (2,)).codes(X)]
@@ -95,12 +95,12 @@ def test_single_row_feature_leaks_its_label_unless_bins_are_merged() -> None:
     single = np.eye(40)[:, :8]  # column i is 1 in row i only
     shop = hs.data.arrays(single, None, ids=np.arange(40))
     bank = hs.data.arrays(np.zeros((40, 1)), y.astype(int), ids=np.arange(40))
-    run = hs.simulate(hs.Plan(InformationValue(security_level="toy")), {"guest": bank, "host": shop}).raise_if_failed()
+    run = hs.simulate(hs.Plan(InformationValue(security_level="toy")), {"guest": bank, "host": shop})
     result = run.results["host"]
     assert isinstance(result, Evidence)
     assert ((result.values.array > result.values.array.mean()) == y[:8]).all()
     safe = InformationValue(security_level="toy", min_bin_share=0.1, woe_encode=True)
-    host_result = hs.simulate(hs.Plan(safe), {"guest": bank, "host": shop}).raise_if_failed().results["host"]
+    host_result = hs.simulate(hs.Plan(safe), {"guest": bank, "host": shop}).results["host"]
     assert isinstance(host_result, Evidence)
     assert len(np.unique(host_result.values.array)) == 1 and len(np.unique(host_result.weights.array[:, :-1])) == 1
 
@@ -114,7 +114,7 @@ def test_sample_weights_weight_the_class_counts(unit: float) -> None:
         "guest": hs.data.arrays(1.0 * x[:, None], y, ids=ids, weights=unit * weights),
         "host": hs.data.arrays(1.0 * x[:, None], None, ids=ids),
     }
-    run = hs.simulate(hs.Plan(hs.vertical.InformationValue(security_level="toy")), data).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.vertical.InformationValue(security_level="toy")), data)
     counts = np.array([np.bincount(x, weights * (y == label)) for label in (1, 0)]) / weights.mean()
     p, q = (counts + 0.5) / counts.sum(axis=1, keepdims=True)
     np.testing.assert_allclose(run.results["guest"].table()["value"], (p - q) @ np.log(p / q), rtol=1e-6)

@@ -73,14 +73,14 @@ def test_selection_matches_the_joined_table() -> None:
 def test_training_and_inference_use_the_selected_features() -> None:
     x = X.copy()
     x[::7, 5] = np.nan  # missing values get a weight of evidence too
-    selection = hs.simulate(plan(woe_encode=True), data(x)).raise_if_failed()
+    selection = hs.simulate(plan(woe_encode=True), data(x))
     config = VerticalRegression(epochs=8, optimizer=hs.SGD(1.0), scheme="okamoto-uchiyama", security_level="toy")
     model = try_simulate(hs.Plan(config, inputs={"columns": "run:a"}), data(x), inputs={"columns": selection})
     parts = [model.raise_if_failed().results[name] for name in PARTIES]
     assert [part.center.shape[0] for part in parts if isinstance(part, RegressionPart)] == [1, 1, 1]
     assert model.metrics["test_roc_auc"] > 0.9
     inference = hs.Plan(JointPrediction(), inputs={"model": "run:b"})
-    predictions = hs.simulate(inference, data(x, None), inputs={"model": model}).raise_if_failed().results["guest"]
+    predictions = hs.simulate(inference, data(x, None), inputs={"model": model}).results["guest"]
     assert isinstance(predictions, Predictions)
     assert ((predictions.values.array > 0.5) == Y[predictions.rows.array]).mean() > 0.85
     twice = hs.Plan(JointPrediction(), inputs={"model": "run:b", "columns": "run:a"})

@@ -35,7 +35,7 @@ INFERENCE_PLAN = hs.Plan(JointPrediction(deadline=20.0), inputs={"model": "run:t
 
 
 def test_labelled_rows_are_evaluated(trained: hs.Run) -> None:
-    outcome = hs.simulate(INFERENCE_PLAN, data(), inputs={"model": trained}).raise_if_failed()
+    outcome = hs.simulate(INFERENCE_PLAN, data(), inputs={"model": trained})
     answers = outcome.results["guest"]
     assert isinstance(answers, Predictions)
     guest, table = data()["guest"].shard(0).train, answers.table()
@@ -87,7 +87,7 @@ def test_prediction_columns_are_named_by_class(names: list[str], columns: list[s
     model = hs.simulate(hs.Plan(MPCRegression(epochs=1, classes=len(names))), {"guest": bank, "host": shop})
     for protocol in (JointPrediction(), OnlinePrediction()):
         plan = hs.Plan(protocol, inputs={"model": "run:credit"})
-        run = hs.simulate(plan, {"guest": bank, "host": shop}, inputs={"model": model}).raise_if_failed()
+        run = hs.simulate(plan, {"guest": bank, "host": shop}, inputs={"model": model})
         actual = run.results["guest"]
         assert isinstance(actual, Predictions) and [*actual.table()] == ["row", "id", *columns]
 

@@ -44,7 +44,7 @@ def load(guest, target=()):
 @cache
 def train(name):
     protocol, target = MODELS[name]
-    return hs.simulate(hs.Plan(protocol), load(PEOPLE[:100], [target])).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol), load(PEOPLE[:100], [target]))
 
 
 def ask_for(people, **changes):

@@ -76,7 +76,7 @@ def load(tmp_path):
 
 def train(protocol, data, **inputs):
     plan = hs.Plan(protocol, inputs={name: f"run:{name}" for name in inputs})
-    return hs.simulate(plan, data, inputs=inputs).raise_if_failed()
+    return hs.simulate(plan, data, inputs=inputs)
 
 
 def predict(model, guest, host, protocol=None):
@@ -348,7 +348,7 @@ def test_secureboost_keeps_empty_cells_by_default(tmp_path):
             f'guest = "csv:guest.csv?ids=customer&target=status{option}"\nhost = "csv:host.csv?ids=customer{option}"\n'
         )
         plan = hs.Plan.load(tmp_path / "plan.toml")
-        return hs.simulate(plan, load_role_data(plan), inputs=inputs).raise_if_failed()
+        return hs.simulate(plan, load_role_data(plan), inputs=inputs)
 
     training = 'protocol = { name = "secureboost", security_level = "toy", trees = { rounds = 2, max_depth = 3 } }'
     prediction = 'protocol = { name = "joint_prediction" }\ninputs.model = "run:credit"'

@@ -43,7 +43,7 @@ def request(number: int, *rows: int) -> PredictionRequest:
 
 def serve(model: hs.Run, *requests: PredictionRequest, plan: hs.Plan = SERVICE, **more: Any) -> hs.Run:
     more = {"inputs": {"model": model}, "asked": {"guest": requests}, **more}
-    return hs.simulate(plan, new_rows(), **more).raise_if_failed()
+    return hs.simulate(plan, new_rows(), **more)
 
 
 def answers(run: hs.Run) -> Sequence[PredictionAnswer]:

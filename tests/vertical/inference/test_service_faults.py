@@ -199,9 +199,9 @@ def test_a_column_that_only_a_variable_reads_is_reported_empty():
     data = load(np.arange(len(PEOPLE)) % 2 / 100)
     variables = {"earnings": "income + COALESCE(bonus, 0)"}
     selecting = hs.vertical.FeatureSelection(min_information_value=0.15, bins=4, security_level="toy")
-    selection = hs.simulate(hs.Plan(selecting, variables=variables), data).raise_if_failed()
+    selection = hs.simulate(hs.Plan(selecting, variables=variables), data)
     training = hs.Plan(MODELS["regression"], variables=variables, inputs={"columns": "run:selection"})
-    model = hs.simulate(training, data, inputs={"columns": selection}).raise_if_failed()
+    model = hs.simulate(training, data, inputs={"columns": selection})
     inputs = model.states["guest"].trained_on.inputs
     assert "earnings" in inputs and "bonus" not in inputs
 

@@ -70,7 +70,7 @@ def simulate(name, protocol, guest, inputs="", hosts=HOSTS, **arguments):
     plan.write_text(
         f'protocol = {{ {protocol} }}\ninputs = {{ {inputs} }}\n[data.roles]\nguest = "{guest}"\nhost = {{ {hosts} }}\n'
     )
-    return hs.simulate(plan, folder=Path("runs", name), progress=False, **arguments).raise_if_failed()
+    return hs.simulate(plan, folder=Path("runs", name), progress=False, **arguments)
 
 
 def predict(*words):

@@ -37,7 +37,7 @@ def split(x, y, guest=2, weights=None, hosts=1, **options):
 
 
 def train(protocol, data, **options):
-    return hs.simulate(hs.Plan(protocol), data, **options).raise_if_failed()
+    return hs.simulate(hs.Plan(protocol), data, **options)
 
 
 def read_coefficients(run):
@@ -50,7 +50,7 @@ def read_coefficients(run):
 
 def predict(run, data):
     plan = hs.Plan(JointPrediction(), inputs={"model": "run:model"})
-    result = hs.simulate(plan, data, inputs={"model": run}).raise_if_failed().results["guest"]
+    result = hs.simulate(plan, data, inputs={"model": run}).results["guest"]
     return result.values.array[np.argsort(result.rows.array)]
 
 

@@ -37,7 +37,7 @@ def train(bank, telecom, target, omitted=()):
         lines = [line for line in file if not line.startswith(("encryption", *omitted))]
     with open("plan.toml", "w") as file:
         file.writelines(lines)
-    return hs.simulate(hs.Plan.load("plan.toml"), folder="run", baselines=True, progress=False).raise_if_failed()
+    return hs.simulate(hs.Plan.load("plan.toml"), folder="run", baselines=True, progress=False)
 
 
 def predict(applicants):
@@ -121,7 +121,7 @@ def test_a_hosts_repeated_id_is_refused_with_the_remedy():
     pd.concat([people, people[:1]]).to_csv("telecom.csv", columns=["customer", "bill", "tariff"], index=False)
 
     with pytest.raises(HansaError, match="combine each person's rows"):
-        hs.simulate(hs.Plan.load("plan.toml"), progress=False).raise_if_failed()
+        hs.simulate(hs.Plan.load("plan.toml"), progress=False)
     assert "combine each ID's rows" in hansa(
         "init", "other.toml", "--data", "bank.csv", "telecom.csv", "--target", "defaulted", code=2
     )

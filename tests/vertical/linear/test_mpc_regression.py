@@ -179,7 +179,7 @@ def test_divergent_learning_rate_is_rejected() -> None:
     assert isinstance(error, ConfigError)
     (max_rate,) = re.findall(r"lower it to ([0-9.]+),", str(error))
     assert 0.1 < float(max_rate) < 2
-    run = hs.simulate(plan("linear", None, epochs=9), data("linear")).raise_if_failed()
+    run = hs.simulate(plan("linear", None, epochs=9), data("linear"))
     assert run.metrics["test_r2"] > 0.9
 
 

@@ -39,7 +39,7 @@ def draw_table(kind, family, rows=ROWS):
 
 
 def simulate_defaults(data, **settings):
-    return hs.simulate(hs.Plan(mpc(**settings)), data).raise_if_failed()
+    return hs.simulate(hs.Plan(mpc(**settings)), data)
 
 
 def check_fit(run, x, expected):

@@ -50,7 +50,7 @@ def to_parties(guest, host, y):
 def check_against_scikit_learn(kind, rows):
     guest, host, y = draw_tables(kind, rows)
     family = "linear" if kind == "linear" else "logistic"
-    run = hs.simulate(make_plan(family=family, test=0.0), to_parties(guest, host, y)).raise_if_failed()
+    run = hs.simulate(make_plan(family=family, test=0.0), to_parties(guest, host, y))
 
     parts = [run.results["guest"], run.results["host"]]
     bands = [part.trained_on.bins for part in parts]
@@ -92,7 +92,7 @@ def test_a_party_recovers_at_any_point_also_after_a_new_setup(monkeypatch):
 def test_scores_beyond_the_range_of_the_sigmoid_fail_the_run(monkeypatch):
     monkeypatch.setattr(ot_sigmoid, "MAX_SCORE", 2.0)
     with pytest.raises(HansaError, match="beyond the range"):
-        hs.simulate(make_plan(), to_parties(*draw_tables("separated", rows=200))).raise_if_failed()
+        hs.simulate(make_plan(), to_parties(*draw_tables("separated", rows=200)))
 
 
 def test_the_defaults_need_no_unreviewed_scheme():
@@ -120,5 +120,5 @@ def test_other_settings_keep_their_triples_or_are_rejected(settings):
 
 def test_the_setting_can_be_stated_while_the_plan_gives_the_ridge():
     plan = make_plan(oblivious_transfer=True, epochs=2)
-    run = hs.simulate(plan, to_parties(*draw_tables("plain", rows=200))).raise_if_failed()
+    run = hs.simulate(plan, to_parties(*draw_tables("plain", rows=200)))
     assert run.results["guest"].epoch == 2

@@ -31,7 +31,7 @@ def test_lattice_attack_succeeds_only_without_noise(family, monkeypatch):
 
     def recovers_labels():
         data, _, y = tables()
-        part = hs.simulate(hs.Plan(protocol), data).raise_if_failed().results["host-0"]
+        part = hs.simulate(hs.Plan(protocol), data).results["host-0"]
         rows = part.alignment.rows.array
         columns = encode_features(part, data["host"].table(0).x[rows])
         guess = lattice_attack(columns, part.weights.array * 2 * ROWS * 2**12, block_size=10)
@@ -46,7 +46,7 @@ def test_lattice_attack_succeeds_only_without_noise(family, monkeypatch):
 def test_noise_counts_the_features_of_all_hosts(protocol, monkeypatch):
     calls = []
     monkeypatch.setattr(noise_module, "calibrate_noise", lambda targets, *sizes: calls.append(sizes) or 0.0)
-    hs.simulate(hs.Plan(protocol), tables(hosts=3)[0]).raise_if_failed()
+    hs.simulate(hs.Plan(protocol), tables(hosts=3)[0])
     assert calls == [(ROWS, FEATURES)]
 
 
@@ -82,7 +82,7 @@ def test_exponential_gradients_of_all_epochs_do_not_determine_labels(monkeypatch
     def attack():
         steps.clear()
         protocol = VerticalRegression(family="exponential", test=0.0, scheme="okamoto-uchiyama", security_level="toy")
-        part = hs.simulate(hs.Plan(protocol), data).raise_if_failed().results["host"]
+        part = hs.simulate(hs.Plan(protocol), data).results["host"]
         rows = part.alignment.rows.array
         columns = encode_features(part, data["host"].x[rows]) / 2**12
         guest, host = ([step for step in steps if len(step[0]) == size] for size in (1, 8))

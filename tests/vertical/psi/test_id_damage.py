@@ -16,7 +16,7 @@ def align(guest, host, **settings):
         role: hs.data.load(pd.DataFrame({"customer": ids, "value": 1.5}), ids="customer")
         for role, ids in (("guest", guest), ("host", host))
     }
-    run = hs.simulate(hs.Plan(hs.vertical.PSI(**settings)), data).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.vertical.PSI(**settings)), data)
     return [run.results[role].rows.array.tolist() for role in data]
 
 

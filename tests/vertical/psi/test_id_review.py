@@ -18,7 +18,7 @@ def match(guest, host, plan=None, *, options=None, **settings):
         for role, ids in (("guest", guest), ("host", host))
     }
     with warnings.catch_warnings(record=True, action="always") as caught:
-        run = hs.simulate(plan or hs.Plan(PSI(**settings)), data).raise_if_failed()
+        run = hs.simulate(plan or hs.Plan(PSI(**settings)), data)
     return sorted(run.results["guest"].rows.array.tolist()), "\n".join(str(each.message) for each in caught)
 
 

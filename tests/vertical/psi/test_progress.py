@@ -13,7 +13,7 @@ def test_only_a_long_list_is_reported(large, monkeypatch):
     sizes = {"guest": 6, "host": 6, large: 128}
     data = {name: hs.data.arrays(np.zeros((rows, 1)), None, ids=np.arange(rows)) for name, rows in sizes.items()}
 
-    run = hs.simulate(hs.Plan(hs.vertical.PSI()), data).raise_if_failed()
+    run = hs.simulate(hs.Plan(hs.vertical.PSI()), data)
 
     notes = [record.note for record in run.history if record.note]
     assert notes == [f"PSI: matching the IDs of {large}", f"PSI: matching the IDs of {large}, 50% done"]

@@ -226,7 +226,7 @@ def test_node_trains_only_on_min_rows_shared_people(monkeypatch: pytest.MonkeyPa
 def test_earlier_alignment_is_reused() -> None:
     earlier = try_simulate(hs.Plan(PSI()), three_party_data())
     plan = hs.Plan(AlignOnly(PSI()), inputs={"alignment": "run:customers"})
-    later = hs.simulate(plan, three_party_data(), inputs={"alignment": earlier}).raise_if_failed()
+    later = hs.simulate(plan, three_party_data(), inputs={"alignment": earlier})
     assert "Blinded" not in {entry.kind for entry in later.log.entries}
     assert intersection_ids(later, "guest", BANK) == intersection_ids(earlier, "guest", BANK)
     more = replace(plan, protocol=AlignOnly(PSI(min_intersection=3)))

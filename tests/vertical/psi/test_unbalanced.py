@@ -35,7 +35,7 @@ def parties(guest: Sequence[str], *hosts: Sequence[str]) -> dict[str, Any]:
 
 
 def run_setup(data: dict[str, Any], **settings: Any) -> hs.Run:
-    return hs.simulate(hs.Plan(UnbalancedPSI(**settings)), data).raise_if_failed()
+    return hs.simulate(hs.Plan(UnbalancedPSI(**settings)), data)
 
 
 def run_query(data: dict[str, Any], setup: hs.Run, align: PSI | None = None, **settings: Any) -> hs.Run:
@@ -107,7 +107,7 @@ def test_list_and_key_from_different_attempts_are_never_combined() -> None:
     """The setup is interrupted after one host has saved its key, but before the guest has saved any list."""
     setup = run_setup(three_party_data())
     plan = hs.Plan(attempted_anew(UnbalancedPSI(), {"shop": setup.states["shop"]}))
-    again = hs.simulate(plan, three_party_data()).raise_if_failed()
+    again = hs.simulate(plan, three_party_data())
     assert intersection_ids(run_query(three_party_data(), again), "guest", BANK) == intersection_ids(
         run_query(three_party_data(), setup), "guest", BANK
     )
@@ -117,7 +117,7 @@ def test_batches_may_arrive_out_of_order(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(ecdh, "BATCH", 3)
     many, more = [f"p{n}" for n in range(10)], [f"p{n}" for n in range(5, 19)]
     faults = FaultPlan(duplicate=0.2, delay=(0.0, 9.0))
-    setup = hs.simulate(hs.Plan(UnbalancedPSI()), parties(many, more), faults=faults).raise_if_failed()
+    setup = hs.simulate(hs.Plan(UnbalancedPSI()), parties(many, more), faults=faults)
     assert sorted(intersection_ids(run_query(parties(many, more), setup, faults=faults), "guest", many)) == sorted(
         {*many} & {*more}
     )

@@ -212,7 +212,7 @@ def test_a_scorecard_follows_the_cohort_and_variables_of_its_plans():
     def run_chain(data, new, **study):
         def run(protocol, data, study, **inputs):
             plan = hs.Plan(protocol, inputs=dict.fromkeys(inputs, "run:earlier"), **study)
-            return hs.simulate(plan, data, inputs=inputs).raise_if_failed()
+            return hs.simulate(plan, data, inputs=inputs)
 
         columns = run(FeatureSelection(woe_encode=True, bins=4, **KEYS), data, study)
         card = run(Scorecard(), data, study, model=run(MPCRegression(), data, study, columns=columns))

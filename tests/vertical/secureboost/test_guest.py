@@ -43,7 +43,7 @@ def test_defaults_stop_early_and_report_the_kept_trees(y, options, loss, tmp_pat
     pd.DataFrame({"b": X[:, 1]}).to_csv("shop.csv", index_label="id")
     (tmp_path / "plan.toml").write_text(PLAN.format(options=options))
 
-    run = hs.simulate(tmp_path / "plan.toml", progress=False).raise_if_failed()
+    run = hs.simulate(tmp_path / "plan.toml", progress=False)
 
     guest = run.results["guest"]
     assert guest.loss == loss

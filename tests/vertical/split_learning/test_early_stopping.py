@@ -19,7 +19,7 @@ STOPPING = {"epochs": 30, "validation_fraction": 0.5, "patience": 2, "batch_size
 
 
 def train(tables=None, **settings):
-    return hs.simulate(plan(**STOPPING | settings), tables or data(), record=("guest", "shop")).raise_if_failed()
+    return hs.simulate(plan(**STOPPING | settings), tables or data(), record=("guest", "shop"))
 
 
 def list_losses(run):
@@ -55,7 +55,7 @@ def test_reported_metrics_are_those_of_the_kept_parts_with_row_weights():
     run = train(tables)
 
     later = hs.Plan(JointPrediction(), inputs={"model": "run:network"})
-    predictions = hs.simulate(later, tables, inputs={"model": run}).raise_if_failed().results["guest"]
+    predictions = hs.simulate(later, tables, inputs={"model": run}).results["guest"]
     risk = predictions.values.array[np.argsort(predictions.rows.array)]
     _, validation, test = divide_rows(run.results["guest"].alignment)
 
@@ -164,7 +164,7 @@ name = "split_learning"
 guest = "csv:{folder}/bank.csv?ids=id&target=y{options}"
 host = {{ shop = "csv:{folder}/shop.csv?ids=id" }}
 """)
-    return hs.simulate(folder / "plan.toml", progress=False).raise_if_failed(), y
+    return hs.simulate(folder / "plan.toml", progress=False), y
 
 
 @pytest.mark.slow

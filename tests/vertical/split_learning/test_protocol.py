@@ -97,14 +97,14 @@ def test_matches_centralized_training(depth: int, secure_sum: bool) -> None:
 
 def test_a_stored_part_that_omits_its_defaults_keeps_its_network() -> None:
     protocol = SplitLearning(epochs=1, bottom=MLP(hidden=(16,), loss="mse"), embedding_dim=3, validation_fraction=0.0)
-    trained = hs.simulate(hs.Plan(protocol), data()).raise_if_failed()
+    trained = hs.simulate(hs.Plan(protocol), data())
     assert part_of(trained, "shop").network == trained.plan.protocol
 
     settings = '{"name": "split_network", "epochs": 1, "width": 3, "compress_outliers": true, "prefer_larger": true}'
     stored = {name: msgspec.structs.replace(part, settings=settings) for name, part in trained.results.items()}
     later = hs.Plan(JointPrediction(), inputs={"model": "run:network"})
     expected, actual = (
-        hs.simulate(later, data(labelled=False), inputs={"model": model}).raise_if_failed().results["guest"]
+        hs.simulate(later, data(labelled=False), inputs={"model": model}).results["guest"]
         for model in (trained, run_inputs.SavedStates(stored))
     )
     np.testing.assert_array_equal(actual.values.array, expected.values.array)
@@ -129,7 +129,7 @@ def test_discloses_only_declared_messages() -> None:
 def test_later_inference_matches_test_accuracy(secure_sum: bool) -> None:
     trained = hs.simulate(plan(evaluate_every=1, secure_sum=secure_sum), data())
     later = hs.Plan(JointPrediction(deadline=20.0), inputs={"model": "run:network"})
-    run = hs.simulate(later, data(labelled=False), inputs={"model": trained}).raise_if_failed()
+    run = hs.simulate(later, data(labelled=False), inputs={"model": trained})
     actual, part = run.results["guest"], part_of(trained, "guest")
     assert isinstance(actual, Predictions)
     held_out = np.isin(actual.rows.array, divide_rows(part.alignment).test)
@@ -166,8 +166,8 @@ def test_restart_resume_network_and_failure_conformance() -> None:
 @pytest.mark.parametrize(("depth", "secure_sum"), [(0, False), (2, False), (2, True)])
 def test_message_reordering_changes_nothing(depth: int, secure_sum: bool) -> None:
     variant = plan(batch_size=5, pipeline_depth=depth, secure_sum=secure_sum)
-    in_order = hs.simulate(variant, data()).raise_if_failed()
-    mixed = hs.simulate(variant, data(), faults=FaultPlan(delay=(0.0, 3.0)), amnesia=True).raise_if_failed()
+    in_order = hs.simulate(variant, data())
+    mixed = hs.simulate(variant, data(), faults=FaultPlan(delay=(0.0, 3.0)), amnesia=True)
     for name in COLUMNS:
         ours, theirs = part_of(in_order, name), part_of(mixed, name)
         assert ours.bottom.equals(theirs.bottom) and (ours.top is None or ours.top.equals(theirs.top))

@@ -52,7 +52,7 @@ def test_equals_statsmodels_on_the_joined_table(host_has_labels):
         "guest": hs.data.arrays(x[guest, :2], y[guest], ids=ids[guest]),
         "host": hs.data.arrays(host_x[host], y[host] if host_has_labels else None, ids=ids[host]),
     }
-    run = hs.simulate(plan(test=0.0), data).raise_if_failed()
+    run = hs.simulate(plan(test=0.0), data)
     assert run.history[-1].note.startswith("1 of the 2 features")
 
     def standardize(columns, rows):
@@ -133,7 +133,7 @@ def test_discloses_only_declared_messages():
 def test_a_wide_host_gets_one_equation_for_four_rows(labels, n_targets):
     """A host with labels gets the equations of the predictions only."""
     wide = hs.data.arrays(RNG.normal(size=(45, 30)), labels, ids=np.arange(HOST_START, 70))
-    run = hs.simulate(plan(), tables() | {"host": wide}, record=("host",)).raise_if_failed()
+    run = hs.simulate(plan(), tables() | {"host": wide}, record=("host",))
     (statistics,) = (message for message in run.view("host").of(messages.DecryptedSums) if message.round == 2)
     n_rows = len(divide_rows(run.results["host"].alignment).training)
     assert len(statistics.values.array) == n_targets * (n_rows // 4)
@@ -183,7 +183,7 @@ def make_network(part, **fields):
 
 
 def test_a_stored_network_still_predicts():
-    part = hs.simulate(plan(), tables()).raise_if_failed().results["host"]
+    part = hs.simulate(plan(), tables()).results["host"]
     network = make_network(part, translator=Tensor(np.full(4, 0.5)), scores=Tensor(np.array([0.25])))
 
     hidden = np.tanh(((X[:, 2:] - part.center.array) / part.scale.array).sum(axis=1) + 1)
@@ -215,7 +215,7 @@ def test_randomized_labels_are_stable_across_attempts(protocol, monkeypatch):
 
 
 def test_training_uses_the_randomized_labels():
-    part = hs.simulate(plan(label_epsilon=0.1), tables()).raise_if_failed().results["guest"]
+    part = hs.simulate(plan(label_epsilon=0.1), tables()).results["guest"]
     assert 0.2 < np.mean(part.labels.array != 2.0 * Y[:GUEST_END] - 1) < 0.8
     with pytest.raises(ConfigError, match="label_epsilon must be above 0"):
         plan(label_epsilon=0.0)
@@ -235,5 +235,5 @@ def test_noisy_targets_of_a_rare_class_give_no_extreme_weights():
 
 
 def test_baselines_compare_with_no_model_without_features():
-    run = hs.simulate(plan(), tables(), baselines=True).raise_if_failed()
+    run = hs.simulate(plan(), tables(), baselines=True)
     assert not run.baselines and "no such baseline" in run.gains.notes[0]

@@ -79,7 +79,7 @@ def by_file(dataset):
 
 
 def train(plan, data=None):
-    return hs.simulate(plan, data, progress=False).raise_if_failed()
+    return hs.simulate(plan, data, progress=False)
 
 
 @pytest.mark.slow(except_for=["pattern"])
