@@ -1,10 +1,13 @@
-"""Which spellings of a text are the same category, and which words are truth values."""
+"""Which spellings of a text are the same category, which words are truth values, and which names mean an index."""
 
 from __future__ import annotations
 
+import re
 from typing import Final
 from unicodedata import normalize
 
+INDEX_COLUMN = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
+"""The column names under which pandas and R export a table's index."""
 BOOLEAN_WORDS: Final = {
     True: ("true", "yes", "wahr", "vrai", "verdadero", "ja", "oui", "y", "t", "1"),
     False: ("false", "no", "falsch", "faux", "falso", "nein", "non", "n", "f", "0"),

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from hansa.core.table.spelling import INDEX_COLUMN
 from hansa.data.read_context import ReadContext
 from hansa.data.readers import limits
 from hansa.data.readers.cells.from_arrow import convert_arrow_column
@@ -19,7 +20,7 @@ from hansa.data.readers.cells.from_pandas import convert_pandas_column, is_panda
 from hansa.data.readers.cells.typed import DictionaryCells, TypedCells
 from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.flattening import flatten_column, flatten_objects
-from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable, make_empty_table
+from hansa.data.readers.raw_table import RawTable, make_empty_table
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.errors import DataError
 

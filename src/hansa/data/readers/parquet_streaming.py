@@ -12,13 +12,14 @@ import numpy.typing as npt
 
 from hansa.config.file_patterns import get_root
 from hansa.config.source_strings import Source
+from hansa.core.table.spelling import INDEX_COLUMN
 from hansa.data.dataset import Dataset
 from hansa.data.memory_mapped import write_npy_header
 from hansa.data.read_context import ReadContext
 from hansa.data.readers.flattening import flatten_column
 from hansa.data.readers.formats.files import detect_scheme, expand_glob, name_parties
 from hansa.data.readers.formats.parquet import ParquetTable
-from hansa.data.readers.raw_table import INDEX_COLUMN, concatenate_tables
+from hansa.data.readers.raw_table import concatenate_tables
 from hansa.data.readers.table import build
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.time_units import TIME_UNITS

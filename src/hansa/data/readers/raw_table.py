@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import final
 
-from hansa.core.table.spelling import fold
+from hansa.core.table.spelling import INDEX_COLUMN, fold
 from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.labelled import concatenate_columns
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.errors import DataError
-
-INDEX_COLUMN = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
-"""The column names under which pandas and R export a table's index."""
 
 
 @final

@@ -22,6 +22,7 @@ import numpy.typing as npt
 
 from hansa.core.examples import Examples
 from hansa.core.table import Table
+from hansa.core.table.spelling import INDEX_COLUMN
 from hansa.core.table.table import OPTIONAL_HINT
 from hansa.data.dataset import NO_TARGETS, Dataset, arrays
 from hansa.data.raw import RawData, keep_float64_targets
@@ -48,7 +49,7 @@ from hansa.data.readers.encoding.recipe import build_recipe
 from hansa.data.readers.encoding.source_table import SourceTable
 from hansa.data.readers.encoding.target import encode_target
 from hansa.data.readers.persons import hash_persons
-from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
+from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_evidence import attach_evidence, record_detection
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.typed_table import build_typed_table, parse_formatted

@@ -17,9 +17,10 @@ from typing import Final
 
 import numpy as np
 
+from hansa.core.table.spelling import INDEX_COLUMN
 from hansa.core.tensor import Array
 from hansa.data.readers.cells.typed import ByteCells, DictionaryCells, DurationCells, NumberCells
-from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
+from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
 
 _CELLS_PER_CHUNK: Final = 1 << 14

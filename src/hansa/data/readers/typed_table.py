@@ -18,13 +18,14 @@ from itertools import islice
 import numpy as np
 
 from hansa.core.table import Column, Table
+from hansa.core.table.spelling import INDEX_COLUMN
 from hansa.core.table.value_labels import LabelledRows
 from hansa.data.conversion import find_case_collision
 from hansa.data.readers import categorical_columns, column_source, column_types
 from hansa.data.readers.cells.decimals import Decimals
 from hansa.data.readers.cells.typed import DictionaryCells, NumberCells, are_labels, get_labels
 from hansa.data.readers.persons import number_persons
-from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
+from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.value_format import BLANKS, NUMERIC_MISSING, ValueFormat

@@ -16,8 +16,7 @@ from hansa.core.escaping import printable
 from hansa.core.row_keys import NO_SPLIT_KEY, SITE_AND_CONTENT
 from hansa.core.study import Study
 from hansa.core.table import Table
-from hansa.core.table.spelling import fold
-from hansa.data.readers.raw_table import INDEX_COLUMN
+from hansa.core.table.spelling import INDEX_COLUMN, fold
 from hansa.errors import nearest
 from hansa.plan.preparation import AUTO, list_names
 

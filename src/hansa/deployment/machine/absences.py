@@ -54,7 +54,7 @@ class AbsentParties:
         """
         if party not in self.gone:
             self.gone.add(party)
-            for sender, round in self._find_rounds(party, current).items():
+            for sender, round in self._find_rounds(party, current):
                 self.deliver(party, sender, make_withdrawal(round, GONE))
 
     def set_offline(self, parties: Collection[str], current: Mapping[str, int]) -> None:
@@ -68,13 +68,18 @@ class AbsentParties:
         }
 
         for party in added:
-            for sender, round in self._find_rounds(party, current).items():
+            for sender, round in self._find_rounds(party, current):
                 if sender in self.collectors:
                     self.deliver(party, sender, make_withdrawal(round, OFFLINE))
 
-    def _find_rounds(self, party: str, current: Mapping[str, int]) -> dict[str, int]:
-        """Return the round in which each local party may be waiting for a remote one. Later sources are more exact."""
-        return {**current, **self._last_rounds.get(party, {}), **self._peer_rounds}
+    def _find_rounds(self, party: str, current: Mapping[str, int]) -> list[tuple[str, int]]:
+        """Return each local party with each round in which it may be waiting for a remote one."""
+        known = {**self._last_rounds.get(party, {}), **self._peer_rounds}
+        assumed = {sender: round for sender, round in current.items() if sender not in known}
+
+        # Until round 1 has ended, the sites may still be agreeing on their scales, which they do in round 0.
+        setups = [(sender, 0) for sender, round in assumed.items() if round == 1]
+        return [*setups, *assumed.items(), *known.items()]
 
     def replace_backlog(self, sender: str, receiver: str, round: int, number: int) -> list[int]:
         """Track a message that was queued for an offline party; return the sequence numbers of those that it makes obsolete.

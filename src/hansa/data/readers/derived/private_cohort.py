@@ -47,14 +47,17 @@ def settle_task(options: TableOptions, whole_table: Table, learner_task: str) ->
         return replace(options, task=learner_task)
 
     # A variable's values are no evidence, because its author can make them depend on one row.
-    has_classes = target not in whole_table.variables and _holds_classes(whole_table[target])
+    has_classes = target not in whole_table.variables and _holds_classes(whole_table[target], whole_table.persons)
     return replace(options, task="classification" if has_classes else "regression")
 
 
-def _holds_classes(column: Column) -> bool:
-    """Return whether a column holds a few integers, apart from values that only one row has."""
-    values, counts = np.unique(column.values[column.valid], return_counts=True)
-    repeated_values = values[counts > 1]
+def _holds_classes(column: Column, persons: Array | None) -> bool:
+    """Return whether a column holds a few integers, apart from values that only one person has."""
+    owners = np.arange(len(column.values)) if persons is None else persons
+    held_values = np.unique(np.column_stack([column.values, owners])[column.valid], axis=0)[:, 0]
+
+    values, holders = np.unique(held_values, return_counts=True)
+    repeated_values = values[holders > 1]
     if len(values) > MAX_INFERRED_CLASSES or len(repeated_values) == 0:
         return False
     return bool((repeated_values == np.floor(repeated_values)).all())

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
+from hansa.core.table.spelling import INDEX_COLUMN
 from hansa.data.readers.detection.categories import fold, match_names
-from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
+from hansa.data.readers.raw_table import RawTable
 
 
 def match_columns(table: RawTable, wanted: Collection[str]) -> RawTable:

@@ -19,12 +19,13 @@ import numpy as np
 from hansa.config.file_patterns import iter_folder
 from hansa.config.source_strings import find_scheme
 from hansa.core.platforms import open_shared
+from hansa.core.table.spelling import INDEX_COLUMN
 from hansa.data.read_context import ReadContext
 from hansa.data.readers import limits
 from hansa.data.readers.arrow import list_unwanted_index, read_arrow, restore_range_index
 from hansa.data.readers.cells.typed import DateCells, NumberCells
 from hansa.data.readers.flattening import drop_unmapped
-from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable, make_empty_table
+from hansa.data.readers.raw_table import RawTable, make_empty_table
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, join_names
