@@ -9,9 +9,10 @@ import hansa as hs
 from hansa import plan as plans
 from hansa.config.checkpoints import CheckpointMissing, locate, make_cache_view, pin
 from hansa.config.checkpoints.manifest import Entry, Manifest
+from hansa.config.checkpoints.store import CheckpointStore, read_folder
 from hansa.errors import ConfigError, PlanError
 from hansa.plan.plan import pin_checkpoints
-from tests.config.tiny_checkpoint import flip_last_byte, go_offline, write_cached, write_checkpoint
+from tests.config.tiny_checkpoint import flip_last_byte, go_offline, rename_weights, write_cached, write_checkpoint
 
 PLAN = '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 2\n[learner]\nname = "softmax"\n'
 
@@ -39,7 +40,19 @@ def test_code_pickles_and_data_are_left_out(base):
     assert {path.name for path in locate("base", pin("base")).iterdir()} == names
 
 
-@pytest.mark.parametrize("name", ["../config.json", "/config.json", "1_a/../config.json", "a.py", "config.json\n"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "../config.json",
+        "/config.json",
+        "1_a/../config.json",
+        "a.py",
+        "config.json\n",
+        "../a.safetensors",
+        "a/b.safetensors",
+        "NUL.safetensors",
+    ],
+)
 def test_manifest_rejects_other_names(name):
     manifest = Manifest((Entry(name, 2, "0" * 64),))
     with pytest.raises(ConfigError, match="may hold only"):
@@ -59,6 +72,35 @@ def test_invalid_contents_are_rejected(base, name, content):
     (base / name).write_text(json.dumps(content))
     with pytest.raises(ConfigError, match=f"{name} is invalid"):
         pin("base")
+
+
+def test_digest_is_that_of_earlier_releases(tmp_path):
+    names = ["1_Pooling/config.json", "chat_template.jinja", "model-00001-of-00001.safetensors", "spiece.model"]
+    for name in [*names, "consolidated.safetensors", "onnx/config.json"]:
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(name)
+
+    digest = Manifest.scan(tmp_path).digest
+    assert digest == "sha256:c11152719e8089ce59bdaa4a68ff41047940f4daff47fea8919e1168dae82a4e"
+
+
+def test_index_names_the_weight_files(base):
+    shard = rename_weights(base, "model.safetensors-00001-of-00001.safetensors")
+    shutil.copy(shard, base / "patients.safetensors")
+
+    stored = locate("base", pin("base"))
+    assert list(stored.glob("*.safetensors")) == [stored / shard.name]
+
+    manifest = Manifest.scan(stored)
+    assert Manifest.decode(manifest.encoded, manifest.digest) == manifest
+
+
+def test_received_weight_file_must_be_in_the_index(base):
+    (entry,) = (entry for entry in Manifest.scan(base).entries if entry.name == "model.safetensors")
+    (base / entry.name).rename(base / "other.safetensors")
+    manifest = Manifest((entry._replace(name="other.safetensors"),))
+    with pytest.raises(ConfigError, match="index does not list"):
+        CheckpointStore(base.parent / "node").add(manifest, read_folder(base))
 
 
 def test_damaged_copy_is_replaced_only_by_the_same_files(base):

@@ -1,7 +1,10 @@
 """A checkpoint that no ML library is needed to write."""
 
+import json
+
 import numpy as np
-from safetensors.numpy import save_file
+from huggingface_hub import constants
+from safetensors.numpy import load_file, save_file
 
 
 def write_checkpoint(folder, seed=0, size=100):
@@ -10,6 +13,12 @@ def write_checkpoint(folder, seed=0, size=100):
     (folder / "config.json").write_text('{"model_type": "bert"}')
     (folder / "vocab.txt").write_text("a\nb\n")
     return folder
+
+
+def rename_weights(folder, name):
+    index = {"metadata": {}, "weight_map": dict.fromkeys(load_file(folder / "model.safetensors"), name)}
+    (folder / "model.safetensors.index.json").write_text(json.dumps(index))
+    return (folder / "model.safetensors").rename(folder / name)
 
 
 def write_cached(hf_home, repository, **settings):
@@ -24,6 +33,10 @@ def go_offline(monkeypatch, folder):
     monkeypatch.delenv("HF_HUB_CACHE", raising=False)
     for variable, name in (("HF_HOME", "hf"), ("HANSA_CACHE", "cache"), ("HANSA_HOME", "home")):
         monkeypatch.setenv(variable, str(folder / name))
+
+    # The library has read these variables when it was imported.
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(folder / "hf" / "hub"))
 
 
 def flip_last_byte(path):

@@ -142,7 +142,7 @@ def test_model_hub_gets_no_token(tmp_path, digest, monkeypatch):
         return http_client.Response(206, {}, content[first : last + 1])
 
     monkeypatch.setattr(http_client, "request", answer)
-    monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
     monkeypatch.setenv("HF_TOKEN", "owner-secret")
 
     async def scenario():

@@ -18,6 +18,7 @@ MODULES: Final[Mapping[str, tuple[str, ...]]] = {
         *("dp_accounting", "gmpy2", "rbcl", "btclib_secp256k1", "zstandard"),  # protocols and stages
         *("scipy", "formulaic", "pandas"),  # analytics
         *("python_calamine", "pyreadstat", "sqlalchemy", "psycopg", "pymysql"),  # readers
+        "huggingface_hub",  # pretrained models
         *("obstore", "botocore", "opentelemetry", "starlette", "authlib", "joserfc", "aiohttp", "uvloop"),  # services
     ),
     "torch": ("torch",),

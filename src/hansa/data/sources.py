@@ -23,6 +23,7 @@ from zipfile import BadZipFile
 import numpy as np
 
 from hansa.config import registry
+from hansa.config.checkpoints.hub_errors import explain_hub_error
 from hansa.config.connection_strings import redact
 from hansa.config.source_strings import TABLE_SCHEMES, Source, list_linked_sources
 from hansa.core.introspection import get_signature
@@ -552,7 +553,9 @@ def _load_splits(rest: str, config: str, split: str) -> dict[str, Any]:
         else:
             dataset = datasets.load_dataset(rest, config or None)
     except (OSError, ValueError, datasets.exceptions.DatasetsError) as error:
-        raise DataError(f"{name} cannot be loaded: {str(error).splitlines()[0]}") from error
+        # The later lines of any other error may quote a row.
+        reason = explain_hub_error(error) or str(error).strip().partition("\n")[0]
+        raise DataError(f"{name} cannot be loaded: {reason}") from error
 
     return dict(dataset) if isinstance(dataset, dict) else {split: dataset}
 

@@ -58,6 +58,8 @@ def pin(name: str, *, folder: Path | None = None) -> str:
         _keep(manifest, source)
     except MissingExtra:
         raise
+    except model_hub.DownloadFailed as error:
+        raise ConfigError(f"the checkpoint {name!r} cannot be pinned: {error}") from None
     except (ConfigError, OSError) as error:
         raise ConfigError(
             f"the checkpoint {name!r} cannot be pinned: {error}; give a Hugging Face Hub model name, or a folder with"

@@ -1,12 +1,13 @@
 """The files of a checkpoint, and the *manifest* that lists them. A checkpoint's digest is the SHA-256 of its manifest.
 
-The names are an allowlist. No code or pickle can therefore be part of a checkpoint, and neither can a data file that happens to
-be in a user's folder.
+A checkpoint has only files with standard names, and the safetensors files that its index lists. No code or pickle can therefore
+be part of it, and neither can a data file that happens to be in a user's folder.
 """
 
 from __future__ import annotations
 
 import json
+import ntpath
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator
@@ -23,17 +24,29 @@ from hansa.errors import ConfigError
 
 MAX_MANIFEST_BYTES: Final = 1 << 17
 _CHUNK_BYTES: Final = 1 << 19
-_FILE_NAME: Final = re.compile(
-    r"""
-    (\d{1,2}_[A-Za-z]{1,40}/)?  # a module of sentence-transformers
-    ( model(-\d{1,6}-of-\d{1,6})?\.safetensors | model\.safetensors\.index\.json
-    | ((generation|preprocessor|processor|video_preprocessor|tokenizer|sentence_bert)_)?config\.json
-    | (config_sentence_transformers|modules|tokenizer|special_tokens_map|added_tokens|vocab|normalizer)\.json
-    | chat_template\.(json|jinja) | (vocab|merges)\.txt | bpe\.codes | (source|target)\.spm
-    | (tokenizer|spiece|spm|sentencepiece|sentencepiece\.bpe)\.model )
-    """,
-    re.VERBOSE | re.ASCII,
+INDEX: Final = "model.safetensors.index.json"
+"""The file that says which weight file has each tensor of a sharded model."""
+_FIXED_NAMES: Final = (
+    *("model.safetensors", INDEX),
+    *("config.json", "generation_config.json", "preprocessor_config.json", "processor_config.json"),
+    *("video_preprocessor_config.json", "sentence_bert_config.json", "config_sentence_transformers.json"),
+    *("modules.json", "chat_template.json", "chat_template.jinja"),
+    *("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json", "normalizer.json"),
+    *("vocab.json", "vocab.txt", "merges.txt", "bpe.codes", "source.spm", "target.spm"),
+    *("tokenizer.model", "spiece.model", "spm.model", "sentencepiece.model", "sentencepiece.bpe.model"),
 )
+_STANDARD_NAME: Final = re.compile(
+    r"(\d{1,2}_[A-Za-z]{1,40}/)?"  # a module of sentence-transformers
+    rf"({'|'.join(map(re.escape, _FIXED_NAMES))}|model-\d{{1,6}}-of-\d{{1,6}}\.safetensors)",
+    re.ASCII,
+)
+STANDARD_PATTERNS: Final = tuple(
+    module + name
+    for module in ("", "[0-9]_*/", "[0-9][0-9]_*/")
+    for name in (*_FIXED_NAMES, "model-[0-9]*-of-*[0-9].safetensors")
+)
+"""Wildcard patterns for all files of a checkpoint, except for weight files that only :func:`list_shards` knows."""
+_SHARD_NAME: Final = re.compile(r"\w[\w.-]{0,200}\.safetensors", re.ASCII)
 
 
 class Entry(NamedTuple):
@@ -54,8 +67,7 @@ class Manifest:
     @staticmethod
     def scan(folder: Path) -> Manifest:
         """Return the manifest of those files in a folder that belong to a checkpoint."""
-        paths = [path for path in (*folder.glob("*"), *folder.glob("[0-9]*_*/*")) if path.is_file()]
-        names = select_files(path.relative_to(folder).as_posix() for path in paths)
+        names = _list_files(folder)
         entries = [Entry(name, (folder / name).stat().st_size, hash_file(folder / name).hex()) for name in names]
         return Manifest(tuple(entries))
 
@@ -76,7 +88,8 @@ class Manifest:
             raise ConfigError("digest mismatch in its list of files")
 
         names = [entry.name for entry in manifest.entries]
-        if not names or names != select_files(names):
+        are_allowed = all(_STANDARD_NAME.fullmatch(name) or _is_shard_name(name) for name in names)
+        if not names or not are_allowed or names != sorted(set(names)):
             raise ConfigError("a checkpoint may hold only safetensors weights, configs and tokenizer files")
         return manifest
 
@@ -101,9 +114,27 @@ class Manifest:
         return len(self.encoded) + sum(other.size for other in earlier)
 
 
-def select_files(names: Iterable[str]) -> list[str]:
-    """Return those of some relative paths that belong to a checkpoint, sorted."""
-    return sorted({name for name in names if _FILE_NAME.fullmatch(name)})
+def list_shards(folder: Path) -> set[str]:
+    """Return the safetensors files that a folder's index lists. :func:`check_contents` reports an invalid index."""
+    try:
+        listed = json.loads((folder / INDEX).read_bytes())["weight_map"].values()
+        return set(filter(_is_shard_name, set(listed)))
+    except FileNotFoundError, ValueError, TypeError, KeyError, AttributeError, RecursionError:
+        return set()
+
+
+def _is_shard_name(name: str) -> bool:
+    # Some versions of Windows open a device for a name such as NUL.safetensors.
+    return _SHARD_NAME.fullmatch(name) is not None and not ntpath.isreserved(name)
+
+
+def _list_files(folder: Path) -> list[str]:
+    """Return the relative paths of those files in a folder that belong to a checkpoint, sorted."""
+    paths = [path for path in (*folder.glob("*"), *folder.glob("[0-9]*_*/*")) if path.is_file()]
+    names = {path.relative_to(folder).as_posix() for path in paths}
+
+    shards = list_shards(folder)
+    return sorted(name for name in names if _STANDARD_NAME.fullmatch(name) or name in shards)
 
 
 def read_chunks(path: Path, offset: int, size: int) -> Iterator[bytes]:
@@ -157,13 +188,18 @@ def check_contents(folder: Path, manifest: Manifest) -> None:
         except (SafetensorError, ValueError, TypeError, AttributeError, RecursionError) as error:
             raise ConfigError(f"{name} is invalid ({str(error)[:200]})") from None
 
+    # A manifest from another machine is decoded before its index arrives.
+    if names != _list_files(folder):
+        raise ConfigError("it has a weight file that its index does not list")
+
 
 def _check_references(config: dict[str, Any], names: Collection[str]) -> None:
     # transformers unpickles a weight file that has another suffix.
     shards = [name for name in names if name.endswith(".safetensors")]
-    if any(file not in shards for file in config.get("weight_map", {}).values()):
-        raise ValueError("it lists weights outside the checkpoint's safetensors files")
-    if config.get("transformers_weights") not in (None, "model.safetensors.index.json", *shards):
+    for file in config.get("weight_map", {}).values():
+        if file not in shards:
+            raise ValueError(f"it lists {file!a}, which is missing or is no safetensors file in the same folder")
+    if config.get("transformers_weights") not in (None, INDEX, *shards):
         raise ValueError("transformers_weights is none of the checkpoint's safetensors files")
 
     # Many published tokenizers still name a path on their author's machine, which does no harm unless it exists here.

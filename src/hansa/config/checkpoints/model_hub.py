@@ -1,86 +1,108 @@
-"""The Hugging Face Hub and its local cache, as sources of checkpoints."""
+"""The Hugging Face Hub and its local cache as sources of checkpoints, through ``huggingface_hub``."""
 
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
-from typing import Final
+from types import ModuleType
+from typing import Final, final
 
-from hansa.config.checkpoints.manifest import select_files
-from hansa.config.checkpoints.names import name_cache_folder, split_repository
+from hansa.config.checkpoints.hub_errors import explain_error
+from hansa.config.checkpoints.manifest import INDEX, STANDARD_PATTERNS, list_shards
+from hansa.config.checkpoints.names import split_repository
 from hansa.errors import ConfigError, MissingExtra
 
-TIMEOUT: Final = 10.0
+_TIMEOUT: Final = 10.0
 """Seconds after which a silent model hub counts as unreachable."""
 
 
-def is_offline() -> bool:
-    """Return whether the environment forbids requests to the model hub."""
-    values = (os.environ.get(name, "") for name in ("HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"))
-    return any(value.lower() in ("1", "on", "yes", "true") for value in values)
-
-
-def get_endpoint() -> str:
-    """Return the URL of the model hub, or of the mirror that the environment names."""
-    return (os.environ.get("HF_ENDPOINT") or "https://huggingface.co").rstrip("/")
-
-
-def list_snapshots(name: str) -> list[Path]:
-    """Return the revisions of a repository in the user's Hugging Face cache, if the named one is there; that is first."""
-    parts = split_repository(name)
-    if parts is None:
-        return []
-
-    repository, revision = parts
-    home = os.environ.get("HF_HOME") or Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "huggingface")
-    cache = os.path.expanduser(os.environ.get("HF_HUB_CACHE") or Path(home, "hub"))
-    model = Path(cache, name_cache_folder(repository))
-
-    reference = model / "refs" / revision
-    commit = reference.read_text(encoding="ascii").strip() if os.path.isfile(reference) else revision
-    named = model / "snapshots" / commit
-    if not os.path.isdir(named):
-        return []
-    return [named, *(other for other in named.parent.iterdir() if other != named)]
+@final
+class DownloadFailed(ConfigError):
+    """Neither the model hub nor its cache has all files of a checkpoint. The message gives the remedy."""
 
 
 def download(name: str, *, use_token: bool) -> Path:
-    """Return the folder of a repository in the Hugging Face cache, after completing it if the model hub answers.
+    """Return a repository's folder in the Hugging Face cache, after downloading the checkpoint's files that it lacks.
 
     Raises:
-        ConfigError: neither has it.
-        MissingExtra: the model hub's library is needed and not installed.
+        ConfigError: the name cannot be that of a repository.
+        DownloadFailed: a file is not cached, and cannot be downloaded.
+        MissingExtra: the model hub's library is not installed.
     """
     parts = split_repository(name)
     if parts is None:
         raise ConfigError("there is no such folder")
 
-    cached = list_snapshots(name)
-    reason = "HF_HUB_OFFLINE is set"
-    if not is_offline():
+    hub = _import_library(name)
+    try:
+        return _download_snapshot(hub, *parts, token=None if use_token else False)
+    except Exception as error:  # the errors of the library, its HTTP client and its storage client share no base class
+        raise DownloadFailed(explain_error(error)) from error
+
+
+def list_snapshots(name: str) -> list[Path]:
+    """Return the revisions of a repository in the Hugging Face cache, if the named one is there; that is first.
+
+    They may be incomplete, so this serves only to look for the files of a known digest.
+    """
+    parts = split_repository(name)
+    if parts is None:
+        return []
+
+    repository, revision = parts
+    hub = _import_library(name)
+    try:
+        named = Path(hub.snapshot_download(repository, revision=revision, allow_patterns=[], local_files_only=True))
+    except OSError, ValueError:
+        return []
+    return [named, *(other for other in named.parent.iterdir() if other != named)]
+
+
+def find_url(name: str) -> str | None:
+    """Return the URL under which the model hub has a repository's files; None for a folder, and in offline mode."""
+    parts = split_repository(name)
+    if parts is None:
+        return None
+
+    repository, revision = parts
+    hub = _import_library(name)
+    if hub.is_offline_mode():
+        return None
+    return str(hub.hf_hub_url(repository, "", revision=revision)).rstrip("/")
+
+
+def _download_snapshot(hub: ModuleType, repository: str, revision: str, *, token: bool | None) -> Path:
+    # snapshot_download sets no time limit when it asks for a revision, and does not use the cache if a proxy refuses.
+    unreachable = None
+    try:
+        hub.HfApi().model_info(repository, revision=revision, timeout=_TIMEOUT, token=token)
+    except hub.utils.httpx.TransportError as error:
+        unreachable = error
+    except hub.errors.HfHubHTTPError, hub.errors.OfflineModeIsEnabled:
+        pass  # snapshot_download meets the same error, and decides whether the cache will do
+
+    fetch = partial(hub.snapshot_download, repository, token=token, local_files_only=unreachable is not None)
+    try:
+        # The index comes first, since it names the weight files. This also records which files the revision has.
+        with hub.utils.disable_progress_bars():
+            snapshot = Path(fetch(revision=revision, allow_patterns=[INDEX, "config.json", "tokenizer_config.json"]))
+
+        patterns = [*STANDARD_PATTERNS, *list_shards(snapshot)]
         try:
-            return _download_files(*parts, use_token=use_token)
-        except ModuleNotFoundError as error:
-            if not cached:
-                raise MissingExtra(f"the checkpoint {name!r}", "lora") from error
-        except Exception as error:  # the classes of its errors depend on the library's HTTP client
-            reason = str(error).partition("\n")[0] or type(error).__name__
-
-    if not cached:
-        raise ConfigError(f"it is no folder, is not cached, and cannot be downloaded ({reason})")
-    return cached[0]
+            # The library would show progress bars even if it had nothing to download.
+            return Path(fetch(revision=snapshot.name, allow_patterns=patterns, local_files_only=True))
+        except hub.errors.LocalEntryNotFoundError:
+            return Path(fetch(revision=snapshot.name, allow_patterns=patterns))
+    except hub.errors.LocalEntryNotFoundError as error:
+        raise error from unreachable or error.__cause__
 
 
-def _download_files(repository: str, revision: str, *, use_token: bool) -> Path:
+def _import_library(name: str) -> ModuleType:
     os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
-    import huggingface_hub
+    try:
+        import huggingface_hub
+    except ModuleNotFoundError as error:
+        raise MissingExtra(f"the checkpoint {name!r}", "site") from error
 
-    token = None if use_token else False
-    info = huggingface_hub.model_info(repository, revision=revision, timeout=TIMEOUT, token=token)
-    names = select_files(file.rfilename for file in info.siblings or ())
-
-    # The library would show a progress bar even if it has nothing to download.
-    for snapshot in list_snapshots(f"{repository}@{revision}")[:1]:
-        if snapshot.name == info.sha and all((snapshot / name).is_file() for name in names):
-            return snapshot
-    return Path(huggingface_hub.snapshot_download(repository, revision=revision, allow_patterns=names, token=token))
+    return huggingface_hub

@@ -19,7 +19,7 @@ from hansa.config.checkpoints import model_hub
 from hansa.config.checkpoints.archive import verify_source
 from hansa.config.checkpoints.lookup import find_local_folder
 from hansa.config.checkpoints.manifest import Entry, Manifest
-from hansa.config.checkpoints.names import format_pinned, split_repository
+from hansa.config.checkpoints.names import format_pinned
 from hansa.config.checkpoints.store import FOLDER, CheckpointStore, Source, read_folder
 from hansa.deployment.guard.offer_checks import select_policy
 from hansa.deployment.guard.policy import Policy
@@ -151,10 +151,7 @@ class NodeCheckpoints:
         for snapshot in model_hub.list_snapshots(name):
             yield "Hugging Face cache", read_folder(snapshot)
 
-        parts = split_repository(name)
-        if parts is not None and not model_hub.is_offline():
-            repository, revision = parts
-            url = f"{model_hub.get_endpoint()}/{repository}/resolve/{revision}"
+        if url := model_hub.find_url(name):
             yield "model hub", partial(_download, url, self._settings().route)
 
     async def _add(self, manifest: Manifest, source: Source) -> None:

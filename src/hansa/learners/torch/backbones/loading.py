@@ -8,12 +8,12 @@ import torch
 import transformers
 from safetensors import SafetensorError
 
+from hansa.config.checkpoints.hub_errors import explain_error
 from hansa.data.embedding.encoder import LOAD_ENCODER, Encoder, detect_kind, read_settings
 from hansa.errors import ConfigError, HansaError
 from hansa.learners.torch.backbones.timm_encoder import TimmEncoder
 from hansa.learners.torch.backbones.transformers_encoders import ImageEncoder, TextEncoder
 from hansa.learners.torch.model.device import resolve_device
-from hansa.learners.torch.model.hf_checkpoint import first_line
 from hansa.learners.torch.model.hub_kernels import disable_hub_kernels
 
 
@@ -49,7 +49,7 @@ def load_encoder(name: str, folder: Path, device: str, whole: bool) -> Encoder:
         ImportError,
         SafetensorError,
     ) as error:
-        cause = first_line(error).replace(str(folder), name)
+        cause = explain_error(error).replace(str(folder), name)
         raise ConfigError(f"the backbone {name!r} cannot be loaded ({cause})") from error
     finally:
         logs.set_verbosity(level)
