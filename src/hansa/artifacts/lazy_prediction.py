@@ -125,11 +125,11 @@ def _open_images(source: Any, preparation: Mapping[str, str]) -> _Inputs:
 
 
 def _open_texts(source: Any, preparation: Mapping[str, str]) -> _Inputs:
-    from hansa.data.lazy.tokens import PadBatch, load_tokenizer  # it imports PyTorch
+    from hansa.data.lazy.tokens import PadBatch, find_max_length, load_tokenizer  # it imports PyTorch
 
     table, column = _read_column(source, _TEXT)
     tokenizer = load_tokenizer(preparation.get("tokenizer", ""))
-    max_length = min(int(preparation["max_length"]), tokenizer.model_max_length)
+    max_length = find_max_length(tokenizer, int(preparation.get("max_length", 0)))
 
     def prepare(cell: str) -> tuple[Array, LocalData]:
         if not cell:

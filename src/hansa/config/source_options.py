@@ -57,6 +57,7 @@ USES: Final[Mapping[str, Mapping[str, Use]]] = {
     "text": _declare(
         owner="test format encoding delimiter skiprows codebook_mismatch",
         encodes="max_length",
+        completes="person",
         selects="task",
         loads="tokenizer",
         matched="text label prompt response messages classes codebook",
@@ -82,7 +83,7 @@ RECIPES: Final[Mapping[str, Mapping[str, Any]]] = {
         "transform": None,
         "test_transform": None,
     },
-    "text": {"tokenizer": "", "max_length": 512},
+    "text": {"tokenizer": "", "max_length": None},
 }
 """The options that turn a new image or text into a model's input, with their defaults."""
 UNNAMED_OBJECT: Final = "(a Python object)"
@@ -111,7 +112,7 @@ def describe_recipe(scheme: str, options: Mapping[str, Any]) -> dict[str, str]:
     """Return how a source prepares an image or a text, as a model's signature stores it.
 
     >>> describe_recipe("text", {"tokenizer": "/home/ada/bert", "format": "csv"})
-    {'scheme': 'text', 'tokenizer': 'bert', 'max_length': '512'}
+    {'scheme': 'text', 'tokenizer': 'bert'}
     """
     recipe = {"scheme": scheme}
     for option, default in RECIPES[scheme].items():

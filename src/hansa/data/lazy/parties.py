@@ -206,7 +206,7 @@ def _hold_out_persons(data: LocalDataset, test: float, seed: int) -> npt.NDArray
 
     if not held_out:
         warnings.warn(
-            f"{data.name} has too few patients or subfolders to hold one out, so its images are split one by one, and"
+            f"{data.name} has too few persons or subfolders to hold one out, so its examples are split one by one, and"
             " the test metrics may be too good",
             stacklevel=2,
         )

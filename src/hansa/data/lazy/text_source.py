@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import warnings
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from hashlib import sha256
+from dataclasses import astuple, replace
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from unicodedata import normalize
 
 from hansa.config.file_patterns import match_tables
@@ -16,9 +16,12 @@ from hansa.config.source_options import describe_recipe
 from hansa.core.examples import LocalData
 from hansa.data import conversion
 from hansa.data.codebook import get_categories
+from hansa.data.entry_points import get_caller_context
 from hansa.data.lazy.parties import LocalDataset
+from hansa.data.lazy.text_checks import CheckedRecords, check_fields, check_tokens
 from hansa.data.lazy.text_fields import TASKS, Fields, find_fields
 from hansa.data.lazy.text_files import FORMATS, Records, detect_format
+from hansa.data.lazy.text_persons import flatten
 from hansa.data.option_values import Names, parse_count, parse_list
 from hansa.data.readers.csv import CsvDialect
 from hansa.errors import DataError, MissingExtra, nearest
@@ -27,25 +30,18 @@ _SCHEMA_RECORDS: Final = 1000
 """The number of records from whose keys the fields are chosen."""
 
 
-class _Split(NamedTuple):
-    """Validated training or test records, with their labels and a digest of their texts."""
-
-    records: Records
-    labels: list[str]
-    digest: str
-
-
 def read_text(
     rest: str,
     *,
     tokenizer: Any = "",
-    max_length: str | int = 512,
+    max_length: str | int | None = None,
     task: str = "auto",
     text: str = "",
     label: str = "",
     prompt: str = "",
     response: str = "",
     messages: str = "",
+    person: str = "",
     test: str = "",
     classes: Names = (),
     codebook: str | Mapping[str, Any] = "",
@@ -58,18 +54,23 @@ def read_text(
     """Read text lazily, in batches of ``input_ids``, ``attention_mask`` and ``labels`` that are padded dynamically.
 
     For a causal language model, ``labels`` are the unshifted tokens, as ``transformers`` expects, with -100 for padding
-    and for all but the assistant's turns. Instructions and chats use the tokenizer's chat template if it has one.
+    and for all but the assistant's turns. Instructions and chats use the tokenizer's chat template if it has one, and get
+    the labels that TRL gives them. A chat may be in OpenAI's, ShareGPT's, Alpaca's or TRL's format, with tools, tool calls
+    and reasoning. A record of which something would not reach the text is refused, and under DP it is left out.
 
     Args:
         rest: a file, a glob pattern or a folder: txt (an example per line), jsonl, json or csv. Uncompressed txt and
             jsonl files in UTF-8 stay on disk; the text of others is held in memory.
         tokenizer: a folder, a name on the Hugging Face Hub, or a tokenizer.
-        max_length: longer examples are truncated to this many tokens.
+        max_length: the most tokens of an example; by default the context of the tokenizer's model. A language model's longer
+            examples are left out, and a warning counts them. A labelled text is truncated.
         task: "causal_lm", "classification", "regression", or "auto" for classification if the records have a label.
         text, label: the fields of plain and labelled text; ``text`` and ``label`` by default.
         prompt, response: the fields of instructions; by default ``instruction`` or ``prompt`` (followed by ``input`` or
             ``context``), and ``response``, ``output`` or ``completion``.
         messages: the field of a chat, a list of ``role`` and ``content``; ``messages`` by default.
+        person: the field that identifies each record's person, such as ``customer_id`` or ``metadata.user``. A person's
+            records stay on one side of the split, and DP-SGD protects them together.
         test: files to use as the test set.
         classes: the class names in label order, so that parties agree even if one lacks a class. By default those of
             the codebook, or else the sorted names that occur. Non-negative integer labels need none.
@@ -79,28 +80,39 @@ def read_text(
         encoding, delimiter, skiprows: as for ``csv:``.
     """
     name = f"text:{rest}"
-    length = parse_count("max_length", max_length)
+    context = get_caller_context()
+    stated_length = None if max_length is None else parse_count("max_length", max_length)
 
     try:
         from hansa.data.lazy import tokens
     except ImportError as error:
         raise MissingExtra(f"source {name}", "lora") from error
 
-    _check_options(name, tokenizer != "", length, task, format)
+    _check_options(name, tokenizer != "", stated_length, task, format)
     if codebook_mismatch not in ("error", "adjust"):
         raise DataError(f"option 'codebook_mismatch' must be error or adjust, not '{codebook_mismatch}'")
 
     dialect = CsvDialect(delimiter=delimiter, encoding=encoding, skiprows=parse_count("skiprows", skiprows))
-    train_records = _open_records(rest, format, dialect)
-    test_records = _open_records(test, format, dialect) if test else None
+    train_records = open_records(rest, format, dialect)
+    test_records = open_records(test, format, dialect) if test else None
 
     chosen_fields = Fields(text=text, label=label, prompt=prompt, response=response, messages=messages)
     fields = find_fields(_list_keys(train_records), chosen_fields, task, name)
-    train_split = _validate(train_records, fields)
-    test_split = None if test_records is None else _validate(test_records, fields)
+    if person:
+        _check_person(person, train_records, fields, name)
 
     encoder = tokens.load_tokenizer(tokenizer) if isinstance(tokenizer, str) else tokenizer
-    length = min(length, encoder.model_max_length)
+    length = tokens.find_max_length(encoder, stated_length)
+
+    def check(records: Records, person: str) -> CheckedRecords:
+        checked = check_fields(records, fields, person, is_private=context.is_private)
+        if fields.label or context.uses_stand_ins:
+            return checked
+        dataset = tokens.TextDataset(checked.records, fields, encoder, length, None)
+        return check_tokens(checked, dataset, is_private=context.is_private)
+
+    train_split = check(train_records, person)
+    test_split = None if test_records is None else check(test_records, "")
 
     has_classes = bool(fields.label) and task != "regression"
     declared_classes = (
@@ -115,8 +127,14 @@ def read_text(
         test_labels = [] if test_split is None else test_split.labels
         inferred_classes = _infer_classes(train_split.labels + test_labels, name)
 
+    # Under example-level DP, one person's records must not add a class to the model.
+    if inferred_classes and context.drops_unique:
+        inferred_classes = context.classes or _list_shared_classes(train_split, inferred_classes)
+        train_split = _drop_unlisted_classes(train_split, inferred_classes)
+        test_split = None if test_split is None else _drop_unlisted_classes(test_split, inferred_classes)
+
     # The dataset is built by a function of the classes, so that it can be rebuilt with the union of all parties' classes.
-    def open_split(split: _Split, class_names: tuple[str, ...]) -> LocalData:
+    def open_split(split: CheckedRecords, class_names: tuple[str, ...]) -> LocalData:
         targets: Sequence[float] | None = None
         if has_classes:
             targets = _encode_classes(split, class_names)
@@ -135,16 +153,19 @@ def read_text(
             with_classes=with_classes,
             identity=train_split.digest,
             preparation=describe_recipe("text", {"tokenizer": tokenizer, "max_length": max_length}),
+            persons=tuple(train_split.persons) if person else (),
+            private_persons=tuple(train_split.persons),
+            n_source_persons=train_split.n_source_persons,
         )
 
     dataset = with_classes(declared_classes or inferred_classes)
     return replace(dataset, inferred_classes="distinct") if inferred_classes else dataset
 
 
-def _check_options(name: str, has_tokenizer: bool, max_length: int, task: str, file_format: str) -> None:
+def _check_options(name: str, has_tokenizer: bool, max_length: int | None, task: str, file_format: str) -> None:
     if not has_tokenizer:
         raise DataError(f"{name} needs tokenizer=, the name or the folder of the model's tokenizer")
-    if max_length < 2:
+    if max_length is not None and max_length < 2:
         raise DataError(f"option 'max_length' must be at least 2, not {max_length}")
     if task not in TASKS:
         raise DataError(f"invalid task={task!r}; {nearest(task, TASKS)}")
@@ -152,7 +173,7 @@ def _check_options(name: str, has_tokenizer: bool, max_length: int, task: str, f
         raise DataError(f"option 'format' must be txt, jsonl, json or csv, not '{file_format}'")
 
 
-def _open_records(pattern: str, file_format: str, dialect: CsvDialect) -> Records:
+def open_records(pattern: str, file_format: str, dialect: CsvDialect) -> Records:
     """Open the records of a file, of the files that match a glob pattern, or of those in a folder."""
     location = Path(pattern)
     if location.is_dir():
@@ -176,19 +197,19 @@ def _list_keys(records: Records) -> list[str]:
     return list(dict.fromkeys(key for record in islice(records, _SCHEMA_RECORDS) for key in record))
 
 
-def _validate(records: Records, fields: Fields) -> _Split:
-    """Check every record before the run, without tokenizing it."""
-    digest = sha256()
-    labels = []
-    for index, record in enumerate(records):
-        try:
-            digest.update(str(fields.read_input(record)).encode())
-            if fields.label:
-                labels.append(fields.read_label(record))
-        except (DataError, UnicodeEncodeError) as error:
-            raise DataError(f"{records.describe(index)}: {error}") from None
+def _check_person(person: str, records: Records, fields: Fields, name: str) -> None:
+    """Check that the field of the persons exists, and is none whose content the model trains on."""
+    keys = list(dict.fromkeys(key for record in islice(records, _SCHEMA_RECORDS) for key in flatten(record)))
+    if person not in keys:
+        raise DataError(f"{name} has no field '{person}' for person: {nearest(person, keys)}")
+    if person.partition(".")[0] in astuple(fields):
+        raise DataError(f"{name}: the field '{person}' identifies people, so it cannot also be trained on")
 
-    return _Split(records, labels, digest.hexdigest())
+
+def _list_shared_classes(split: CheckedRecords, classes: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the classes that the records of at least two persons have."""
+    n_persons = Counter(label for label, _ in set(zip(split.labels, split.persons, strict=True)))
+    return tuple(label for label in classes if n_persons[label] > 1)
 
 
 def _infer_classes(labels: Sequence[str], name: str) -> tuple[str, ...]:
@@ -226,7 +247,7 @@ def _index_labels(labels: Sequence[str], classes: tuple[str, ...]) -> list[int |
     return [find_index(label) for label in labels]
 
 
-def _encode_classes(split: _Split, classes: tuple[str, ...]) -> list[int]:
+def _encode_classes(split: CheckedRecords, classes: tuple[str, ...]) -> list[int]:
     """Return each record's class index."""
     targets = []
     for position, index in enumerate(_index_labels(split.labels, classes)):
@@ -239,7 +260,7 @@ def _encode_classes(split: _Split, classes: tuple[str, ...]) -> list[int]:
     return targets
 
 
-def _drop_unlisted_classes(split: _Split, classes: tuple[str, ...]) -> _Split:
+def _drop_unlisted_classes(split: CheckedRecords, classes: tuple[str, ...]) -> CheckedRecords:
     """Return the records without those of other classes than ``classes``, and warn of those."""
     indices = _index_labels(split.labels, classes)
     if None not in indices:
@@ -252,10 +273,10 @@ def _drop_unlisted_classes(split: _Split, classes: tuple[str, ...]) -> _Split:
         stacklevel=2,
     )
     kept = [position for position, index in enumerate(indices) if index is not None]
-    return _Split(split.records.select(kept), [split.labels[position] for position in kept], split.digest)
+    return split.select(kept)
 
 
-def _parse_numbers(split: _Split) -> list[float]:
+def _parse_numbers(split: CheckedRecords) -> list[float]:
     """Return each record's regression target."""
     targets = []
     for position, label in enumerate(split.labels):

@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, Final, final
+from typing import Any, final
 
 import torch
 from torch.utils.data import Dataset
 
 from hansa.config.checkpoints import locate
+from hansa.config.checkpoints.hub_errors import explain_error
 from hansa.config.checkpoints.names import split_digest
-from hansa.data.lazy.text_fields import Fields, Turns
+from hansa.data.lazy.chat_format import IGNORED, ChatFormat, Exchange
+from hansa.data.lazy.text_fields import Fields
 from hansa.data.lazy.text_files import Records
 from hansa.errors import DataError, MissingExtra
-
-IGNORED: Final = -100
-"""The label that PyTorch's cross-entropy skips."""
 
 
 @cache
 def load_tokenizer(name: str) -> Any:
     """Return the tokenizer in a folder or on the Hugging Face Hub, without running code from there."""
     try:
+        from huggingface_hub.utils import httpx
         from transformers import AutoTokenizer
     except ImportError as error:
         raise MissingExtra("source text:", "lora") from error
@@ -32,8 +34,23 @@ def load_tokenizer(name: str) -> Any:
     source = str(locate(name, digest)) if digest else name
     try:
         return AutoTokenizer.from_pretrained(source, trust_remote_code=False)
-    except (OSError, ValueError) as error:
-        raise DataError(f"the tokenizer {name} cannot be loaded: {str(error).splitlines()[0]}") from error
+    except (OSError, ValueError, httpx.HTTPError) as error:
+        raise DataError(f"the tokenizer {name} cannot be loaded: {explain_error(error)}") from error
+
+
+def find_max_length(tokenizer: Any, stated: int | None) -> int:
+    """Return the most tokens of an example: the stated number, unless the model that the tokenizer belongs to has fewer."""
+    limits = [tokenizer.model_max_length, stated]
+
+    # Many tokenizers state no limit, and some folders hold a tokenizer without a model.
+    if location := getattr(tokenizer, "name_or_path", ""):
+        from transformers import AutoConfig
+
+        with suppress(OSError, ValueError):
+            config = AutoConfig.from_pretrained(location, trust_remote_code=False).get_text_config()
+            limits.append(getattr(config, "max_position_embeddings", None))
+
+    return int(min(sys.maxsize, *filter(None, limits)))
 
 
 def encode_with_end(tokenizer: Any, text: str) -> list[int]:
@@ -72,113 +89,81 @@ def _make_collate(pad_id: int) -> PadBatch:
     return PadBatch(pad_id)  # one instance, by which the parties' datasets are seen to be poolable
 
 
+class TooLongError(DataError):
+    """An example has more tokens than the limit."""
+
+
 @final
 class TextDataset(Dataset[dict[str, Any]]):
     """Records that are tokenized on access, as dicts of ``input_ids``, ``attention_mask`` and ``labels``.
 
+    Under DP, no error may depend on a record. One that :meth:`encode` refuses therefore gives a sample without labels, which
+    has no loss and no gradient.
+
     Attributes:
+        records: the records.
         targets: each record's class index or number; None for a causal language model.
+        tokenizer, chat_format, max_length: how a record becomes tokens, and the most that it may have.
         collate_fn: pads a list of samples to a batch.
     """
 
     def __init__(
         self, records: Records, fields: Fields, tokenizer: Any, max_length: int, targets: Sequence[float] | None
     ) -> None:
-        self._records = records
+        self.records = records
         self._fields = fields
-        self._max_length = max_length
+        self.max_length = max_length
         self.tokenizer = tokenizer
+        self.chat_format = ChatFormat(tokenizer)
         self.targets = targets
+
         # The padding token is the tokenizer's own, or else its end-of-sequence token, or else 0.
         pad_ids = (tokenizer.pad_token_id, tokenizer.eos_token_id, 0)
         self.collate_fn = _make_collate(next(token for token in pad_ids if token is not None))
 
     def __len__(self) -> int:
-        return len(self._records)
+        return len(self.records)
 
     def __getitem__(self, index: int) -> dict[str, Any]:
-        text = self._fields.read_input(self._records[index])
         labels: Any
         if self.targets is not None:
-            ids = self.tokenizer(text, truncation=True, max_length=self._max_length)["input_ids"]
+            text = self._fields.read_input(self.records[index])
+            ids = self.tokenizer(text, truncation=True, max_length=self.max_length)["input_ids"]
             labels = self.targets[index]
-        else:  # a causal language model, which has a label for each token
-            ids, labels = self._encode_text(text) if isinstance(text, str) else self._encode_chat(text)
-            window = self._choose_window(labels)
-            ids = ids[window]
-            labels = labels[window]
+        else:
+            try:
+                ids, labels = self.encode(index)
+            except DataError:
+                ids, labels = [self.collate_fn.pad_id] * 2, [IGNORED] * 2
 
         return {"input_ids": ids, "attention_mask": [1] * len(ids), "labels": labels}
 
-    def _choose_window(self, labels: Sequence[int]) -> slice:
-        """Return the at most ``max_length`` tokens to keep of a language model's example.
+    def encode(self, index: int) -> tuple[list[int], list[int]]:
+        """Return the tokens of a language model's example, and their unshifted labels.
 
-        A window without a label would have a loss of NaN. A long prompt therefore loses its start, until it takes half
-        of the window or the rest of the example fits.
+        Raises:
+            TooLongError: it has more than ``max_length`` tokens. A cut prompt would teach the model to invent its answer.
+            DataError: the chat template cannot render all of it.
         """
-        first_labelled = next((position for position, label in enumerate(labels) if label != IGNORED), 0)
-        start_for_half_prompt = first_labelled - self._max_length // 2
-        start_for_rest = len(labels) - self._max_length
-        start = max(0, min(start_for_rest, start_for_half_prompt))
-        return slice(start, start + self._max_length)
+        example = self._fields.read_input(self.records[index])
+        if isinstance(example, str):
+            ids = encode_with_end(self.tokenizer, example)
+            labels = list(ids)
+        else:
+            ids, labels = self.chat_format.encode(example)
 
-    def _encode_text(self, text: str) -> tuple[list[int], list[int]]:
-        """Return a plain text's tokens, ending in the end-of-sequence token, and their labels, which equal them."""
-        ids = encode_with_end(self.tokenizer, text)
-        return ids, list(ids)
+        if len(ids) > self.max_length:
+            raise TooLongError(f"it has {len(ids):,} tokens")
+        return ids, labels
 
-    def _encode_chat(self, turns: Turns) -> tuple[list[int], list[int]]:
-        """Tokenize a conversation as a whole, and label only the assistant's tokens."""
-        text = self._render(turns)
-        spans = self._find_assistant_spans(turns, text)
+    def read_exchange(self, index: int) -> Exchange | None:
+        """Return a chat's last answer with its prompt; None for a plain text, or a chat that :meth:`encode` refuses."""
+        example = self._fields.read_input(self.records[index])
+        if isinstance(example, str):
+            return None
 
-        has_template = bool(self.tokenizer.chat_template)
-        encoded = self.tokenizer(text, add_special_tokens=not has_template, return_offsets_mapping=True, verbose=False)
-        labels = []
-        for token, (token_start, token_end) in zip(encoded["input_ids"], encoded["offset_mapping"], strict=True):
-            is_assistant = any(start < token_end and token_start < end for start, end in spans)
-            labels.append(token if is_assistant else IGNORED)
-
-        return encoded["input_ids"], labels
-
-    def _find_assistant_spans(self, turns: Turns, text: str) -> list[tuple[int, int]]:
-        """Return the start and end of each of the assistant's turns in the rendered conversation ``text``."""
-        spans = []
-        for index, turn in enumerate(turns):
-            if turn["role"] != "assistant":
-                continue
-
-            # Usually the turn is what its rendering adds to that of the turns before it.
-            before = self._render(turns[:index], add_generation_prompt=True)
-            after = self._render(turns[: index + 1])
-            if text.startswith(after) and after.startswith(before):
-                spans.append((len(before), len(after)))
-                continue
-
-            # The template renders a turn differently once others follow it, so the turn is found by its content.
-            content = turn["content"].strip()
-            start = text.rfind(content)
-            if start >= 0:
-                is_last = index == len(turns) - 1
-                end = len(text) if is_last else start + len(content)
-                spans.append((start, end))
-
-        return spans
-
-    def _render(self, turns: Turns, add_generation_prompt: bool = False) -> str:
-        """Render a conversation with the tokenizer's chat template, or else as lines of "role: content"."""
-        if self.tokenizer.chat_template:
-            if not turns:
-                return ""
-            return str(
-                self.tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=add_generation_prompt)
-            )
-
-        eos = self.tokenizer.eos_token or ""
-        text = ""
-        for turn in turns:
-            terminator = eos if turn["role"] == "assistant" else "\n"
-            text += f"{turn['role']}: {turn['content']}{terminator}"
-        if add_generation_prompt:
-            text += "assistant:"
-        return text
+        try:
+            self.encode(index)
+        except DataError:
+            return None
+        return self.chat_format.split_last_answer(example)

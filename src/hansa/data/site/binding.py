@@ -33,7 +33,9 @@ RESTRICTED_FOLDER: Final = "restricted folder"
 
 _TEXT_FORMATS: Final = ("csv", "jsonl")
 """The schemes of tables whose files the source ``text:`` reads too."""
-_SHARED_WITH_TEXT: Final = frozenset({"encoding", "delimiter", "skiprows", "test", "codebook", "codebook_mismatch"})
+_SHARED_WITH_TEXT: Final = frozenset(
+    {"encoding", "delimiter", "skiprows", "test", "person", "codebook", "codebook_mismatch"}
+)
 """The options of those schemes that mean the same for ``text:``."""
 _TEXT_FIELDS: Final = ("text", "label", "prompt", "response", "messages")
 
@@ -65,7 +67,7 @@ class Binding:
         share: which of a table's ``"columns"``, ``"categories"`` and ``"classes"`` a node names when it accepts a run, so
             that the sites can agree on one encoding and the submitter can use the model. By default it names all three,
             except for levels that too few people hold. With ``publish``, those listed here are also in the catalogue.
-        person: the column of a table that identifies each row's person, so that the policy's thresholds and budgets
+        person: the column of a table, or the field of a ``text:`` source, that identifies each row's person, so that the policy's thresholds and budgets
             count people.
 
             Spellings such as ``0017`` and ``17`` are one person. All rows without an identifier count as one more
@@ -214,10 +216,10 @@ class Binding:
     def _pass_person_to_source(self) -> None:
         """Add ``person`` to the source's options."""
         source = self.parsed_source
-        if not source.is_table:
+        if not source.is_table and source.scheme != "text":
             raise DataError(
                 f"person names a column of a table, and a {source.scheme}: source has no such columns; bind a table"
-                f" ({', '.join(TABLE_SCHEMES)}), or remove person, so that each row counts as one person"
+                f" ({', '.join(TABLE_SCHEMES)}) or text:, or remove person, so that each row counts as one person"
             )
         if self.options.get("person", self.person) != self.person:
             raise DataError("person and options.person name different columns; remove one")
@@ -329,7 +331,7 @@ class Binding:
 
         Raises:
             DataError: ``text:`` cannot read the file, or would ignore an option on which the owner may rely, such as
-                one that hides a column or names the persons.
+                one that hides a column.
         """
         source = self.parsed_source
         if source.scheme not in _TEXT_FORMATS or os.path.isdir(source.location):
@@ -338,7 +340,10 @@ class Binding:
                 " hansa node --data NAME=text:FILE"
             )
 
-        local_options = self.source_options
+        # The person's column stays hidden, so it does no harm that it is also the one on which a vertical run would match.
+        local_options = dict(self.source_options)
+        if list(list_names(local_options.get("ids", ()))) == [local_options.get("person")]:
+            del local_options["ids"]
         if not local_options.keys() <= _SHARED_WITH_TEXT:
             raise DataError(
                 "the plan's source text: would ignore the options of the dataset's table; the owner can offer the whole"

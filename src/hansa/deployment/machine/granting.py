@@ -82,7 +82,8 @@ def find_person_columns(
     bound = parse(NodeSettings, read_toml_text(file), file).data if file.exists() else {}
     persons = {}
     for name, binding in map(_parse_binding, data):
-        if name in bound or not binding.parsed_source.is_table or binding.source_options.get("person"):
+        has_fields = binding.parsed_source.is_table or binding.parsed_source.scheme == "text"
+        if name in bound or not has_fields or binding.source_options.get("person"):
             continue
 
         column = find_person_column({"source": binding.source})
@@ -94,7 +95,7 @@ def find_person_columns(
 def _write_person(table: Any, binding: Binding, column: str) -> None:
     """Name the person column in a new binding. That hides it, so a vertical run can match on it only as the ``ids``."""
     table["person"] = column
-    if not binding.source_options.get("ids"):
+    if binding.parsed_source.is_table and not binding.source_options.get("ids"):
         table["options"] = tomlkit.inline_table()
         table["options"]["ids"] = [column]
 

@@ -17,6 +17,9 @@ from hansa.config import registry
 from hansa.core.examples import LocalData, Shard
 from hansa.core.plurals import format_count
 from hansa.core.table.table import LinkedTable
+from hansa.data.lazy.text_persons import guess_person_field
+from hansa.data.lazy.text_source import open_records
+from hansa.data.readers.csv import CsvDialect
 from hansa.data.readers.detection.identifiers import describe_identifiers, find_named_person_key
 from hansa.data.site.binding import Binding
 from hansa.data.site.request import DataRequest
@@ -78,7 +81,13 @@ def _inspect_tables(table: Mapping[str, Any]) -> list[Finding]:
 
 def _find_person(table: Mapping[str, Any]) -> LoadResult:
     try:
-        offered = loading.load(binding.read(table), True, DataRequest(form="table")).table
+        bound = binding.read(table)
+        source = bound.parsed_source
+        if source.scheme == "text":
+            file_format = bound.source_options.get("format", "")
+            return _success(guess_person_field([open_records(source.location, file_format, CsvDialect())]))
+
+        offered = loading.load(bound, True, DataRequest(form="table")).table
     except HansaError as error:
         return _failure(_to_one_line(error))
 

@@ -10,7 +10,7 @@ This module holds the learner's settings and its interface. The work is done els
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, final
 
@@ -53,6 +53,7 @@ from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.dp_trials import check_model, select_method
 from hansa.learners.torch.engines.module_cache import get_cached_module
 from hansa.learners.torch.evaluation import evaluate_parties, predict_outputs
+from hansa.learners.torch.generation import Answer, generate_answers
 from hansa.learners.torch.gradients import (
     backpropagate_representation,
     backward_segment,
@@ -591,6 +592,22 @@ class Torch(RecordsSettings):
 
         config, cached = self._load(params, x.shape[1:])
         return predict_outputs(config, cached, x)
+
+    def generate(
+        self,
+        params: Params,
+        prompts: Sequence[Sequence[int]],
+        limits: Sequence[int],
+        stop_tokens: Collection[int],
+        *,
+        use_adapter: bool = True,
+    ) -> list[Answer]:
+        """Return a ``LoRA`` language model's greedy answer to each tokenized prompt, in at most its limit of new tokens.
+
+        An answer ends at one of ``stop_tokens``, or of the base's own. Without ``use_adapter``, the base answers alone.
+        """
+        _, cached = self._load(params, ())
+        return generate_answers(cached, prompts, limits, stop_tokens, use_adapter=use_adapter)
 
     def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale, such as logits, on which the loss reads the outputs."""

@@ -18,8 +18,8 @@ from hansa.core.examples import Examples, LocalData
 from hansa.core.tensor import Array
 from hansa.data.lazy.indexed_pairs import IndexedPairs
 from hansa.errors import DataError
-from hansa.learners.torch.losses.named import Loss
-from hansa.learners.torch.model.module import CachedModule
+from hansa.learners.torch.losses.named import Loss, prepare_target
+from hansa.learners.torch.model.module import CachedModule, tensor_of
 from hansa.learners.training.global_rng import Seeding
 from hansa.privacy.dp_sgd import log_invalid_examples
 
@@ -90,8 +90,8 @@ class _LazyReader:
     def __init__(self, cached: CachedModule, loss: Loss, data: LocalData) -> None:
         self._pairs = IndexedPairs(data)
         self.example = self._pairs.make_placeholder()
-        self._convert_features = cached.features
-        self._convert_targets = partial(cached.targets, loss, self.example.shape)
+        self._cached = cached
+        self._loss = loss
         self._errors: dict[int, str] = {}
 
     def __len__(self) -> int:
@@ -103,9 +103,7 @@ class _LazyReader:
             # With a seed of its own, an example's augmentation does not depend on what the others have drawn.
             seed(derive_seed(row))
             try:
-                features, target = self._pairs.read(row)
-                x = self._convert_features(features)
-                y = self._convert_targets(target)
+                x, y = self._convert(*self._pairs.read(row))
             except MemoryError, torch.OutOfMemoryError:
                 raise
             except Exception as error:  # the dataset and its transforms are the user's code
@@ -114,6 +112,20 @@ class _LazyReader:
                 by_form[x.shape, x.dtype, y.shape, y.dtype].append((x, y))
 
         return [(torch.cat([x for x, _ in group]), torch.cat([y for _, y in group])) for group in by_form.values()]
+
+    def _convert(self, features: Array, target: Array) -> Group:
+        cached = self._cached
+        if not self._pairs.has_tokens:
+            return cached.features(features), cached.targets(self._loss, self.example.shape, target)
+
+        # The module would try a forward pass for each new length.
+        tokens = tensor_of(features).to(cached.device)
+        if target.ndim == 1:
+            return tokens, cached.targets(self._loss, self.example.shape, target)
+
+        vocabulary_size = cached.output_shape(self.example.shape)[0]
+        labels = prepare_target(self._loss, tensor_of(target), (vocabulary_size, target.shape[1]), cached.loss_dtype)
+        return tokens, labels.to(cached.device)
 
     def log_skipped(self) -> None:
         if self._errors:

@@ -22,6 +22,7 @@ from hansa.client.torch_internals import BATCH_NORM
 from hansa.core.examples import Examples
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
+from hansa.learners.torch.engines.adapter_gradients import make_adapter_method
 from hansa.learners.torch.engines.per_sample_gradients import (
     LOOP,
     Method,
@@ -229,7 +230,11 @@ def _check_loss(objective: Objective, y: torch.Tensor) -> None:
 def _find_fast_method(objective: Objective, x: torch.Tensor, y: torch.Tensor) -> Method:
     """Return the first batched method that agrees with the loop on the trial batch, or else the loop."""
     evaluation = replace(objective, training=False)  # dropout would draw differently in each method
-    factories = (partial(make_layer_method, objective, x[:1]), partial(make_vmap_method, objective.cached))
+    factories = (
+        partial(make_adapter_method, objective),
+        partial(make_layer_method, objective, x[:1]),
+        partial(make_vmap_method, objective.cached),
+    )
     for make_method in factories:
         with suppress(Exception):  # the forward is the user's code: any error in it means that it cannot be batched
             method = make_method()

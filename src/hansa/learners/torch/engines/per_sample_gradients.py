@@ -9,7 +9,8 @@ Here ``g_i`` is the gradient of example i, and ``C`` is the clip norm, which the
 
 The sensitivity is C only if g_i depends on no other example. That holds by construction, not by a trial: the model and
 the loss always see a batch of one example, directly or under ``vmap``, which can neither mix examples nor store one in
-the module. The module is restored before every call.
+the module. The module is restored before every call. A pretrained transformer has a fourth method, in
+:mod:`~hansa.learners.torch.engines.adapter_gradients`.
 
 An example is dropped if its gradient norm is not finite, because no scaling can bound it, or if the model or the loss
 raises on it, because an abort would reveal it.
@@ -140,7 +141,7 @@ def _clip_by_loop(
     if not loss.requires_grad:
         return cached.trained[0].new_zeros(cached.trained_size)
     gradients = torch.autograd.grad(loss, cached.trained, materialize_grads=True)
-    return _clip_rows([part.to_dense().reshape(1, -1) for part in gradients], bound)
+    return clip_rows([part.to_dense().reshape(1, -1) for part in gradients], bound)
 
 
 LOOP: Final = Method(_clip_by_loop, 1)
@@ -167,10 +168,10 @@ def _clip_by_vmap(
     with _ignore_vmap_warnings():
         gradients = compute_example_gradients([part.detach() for part in cached.trained], x, y)
 
-    return _clip_rows([part.reshape(len(x), -1) for part in gradients], bound)
+    return clip_rows([part.reshape(len(x), -1) for part in gradients], bound)
 
 
-def _clip_rows(parts: Sequence[torch.Tensor], bound: float) -> torch.Tensor:
+def clip_rows(parts: Sequence[torch.Tensor], bound: float) -> torch.Tensor:
     """Clip and sum per-sample gradients, given as one matrix of shape (n, size) per parameter."""
     # sum() adds pairwise. vector_norm does not, and underestimates the norm of millions of float32 values.
     norms = torch.stack([part.square().sum(1) for part in parts]).sum(0).sqrt()

@@ -34,11 +34,12 @@ from hansa.learners.torch.loop.batches import get_input_dtype
 from hansa.learners.torch.loop.pairs import PairDict
 from hansa.learners.torch.losses.logit_offsets import LogitOffsets
 from hansa.learners.torch.losses.named import LOSSES, Loss, check_last_layer, count_terms, prepare_target
-from hansa.learners.torch.model.adapted import Adapted
+from hansa.learners.torch.model.adapted import Adapted, find_labelled_positions
 from hansa.learners.torch.model.loading import name_of
 from hansa.learners.torch.model.module import CachedModule
 
 _TARGET_KEYS: Final = ("labels", "label", "targets", "target", "y")
+_TOKEN_KEYS: Final = frozenset({"input_ids", "attention_mask", "labels"})
 _DEFAULT_LOSS: Final = LOSSES["cross_entropy"]
 _REMEDY: Final = "change the batches or the model, or use TorchLoop with your own train and test functions"
 
@@ -204,6 +205,9 @@ class ModelCaller:
             ConfigError: the model does not take the batch, or neither returns a loss nor gets targets.
             DataError: the targets do not fit the loss.
         """
+        if self._is_language_model_batch(batch):
+            return self._predict_next_tokens(batch, offsets)
+
         own_loss, logits = self.call(batch)
         prefers_own_loss = self.loss == _DEFAULT_LOSS or logits is None or batch.target is None
         if own_loss is not None and prefers_own_loss:
@@ -224,6 +228,27 @@ class ModelCaller:
 
         adjusted = output if offsets is None else offsets.add_to(output)
         return Prediction(self.loss.mean(adjusted, target), terms, (output, target), logits)
+
+    def _is_language_model_batch(self, batch: Batch) -> bool:
+        """Return whether a ``LoRA`` language model gets only tokens, their mask and their unshifted labels."""
+        is_language_model = isinstance(self.module, Adapted) and self.module.padding is None
+        return is_language_model and self.loss == _DEFAULT_LOSS and batch.kwargs.keys() == _TOKEN_KEYS
+
+    def _predict_next_tokens(self, batch: Batch, offsets: LogitOffsets | None) -> Prediction:
+        """Return the prediction of a language model, whose large output layer runs only where the batch has labels."""
+        next_tokens = batch.kwargs["labels"][:, 1:]
+        positions = find_labelled_positions(next_tokens, self.loss.ignore_index)
+        output = self.module(batch.kwargs["input_ids"], positions, batch.kwargs["attention_mask"]).to(self._loss_dtype)
+        target = prepare_target(self.loss, next_tokens[:, positions], tuple(output.shape[1:]), self._loss_dtype)
+
+        logits = output.movedim(1, -1)
+        terms = count_terms(self.loss, target)
+        if not terms:
+            return Prediction(_make_zero_loss(output), terms, (output, target), logits)
+
+        # The classes are the last axis in memory, along which the softmax is much faster.
+        adjusted = logits if offsets is None else offsets.add_to(output).movedim(1, -1)
+        return Prediction(self.loss.mean(adjusted.flatten(0, 1), target.flatten()), terms, (output, target), logits)
 
     def _use_own_loss(
         self, batch: Batch, own_loss: torch.Tensor, logits: torch.Tensor | None, offsets: LogitOffsets | None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, final
@@ -37,7 +38,12 @@ class Adapted(nn.Module):
         digest: the base's digest.
         digested: the names of the parameters that the digest covers.
         padding: the padding token id; None for a causal model, which right padding cannot affect.
+
+    Attributes:
+        widens_on_cpu: whether the base is to run in float32 on a CPU.
     """
+
+    widens_on_cpu = False
 
     def __init__(self, model: nn.Module, digest: bytes, digested: frozenset[str], padding: int | None) -> None:
         nn.Module.__init__(self)
@@ -45,20 +51,45 @@ class Adapted(nn.Module):
         self.digest = digest
         self.padding = padding
         self.digested = frozenset(f"model.{name}" for name in digested)
+        self._selects_logits = _takes_logits_to_keep(model)
         self.train()  # from_pretrained returns the base in evaluation mode, which would disable its dropout
 
-    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
-        """Return the logits, at least float32: shape (n, classes), or (n, vocabulary, length)."""
-        if self.padding is None:
+    @property
+    def text_config(self) -> Any:
+        """The settings of the base's language model."""
+        model: Any = self.model
+        return model.config.get_text_config()
+
+    def forward(
+        self, tokens: torch.Tensor, positions: torch.Tensor | None = None, mask: torch.Tensor | None = None
+    ) -> torch.Tensor:
+        """Return the logits, at least float32: shape (n, classes), or (n, vocabulary, length).
+
+        A language model returns them only at ``positions``, if it gets some. ``mask`` replaces the attention mask.
+        """
+        if mask is None and self.padding is None:
             # No position needs masking, but some models warn when they see a padding token without a mask.
             # Unlike ones_like, this is a plain tensor under vmap, so transformers can still branch on its values.
             mask = torch.ones(tokens.shape, dtype=torch.long, device=tokens.device)
-        else:
+        elif mask is None:
             is_token = tokens != self.padding
             mask = (is_token | ~is_token.any(1, keepdim=True)).long()  # an all-zero attention mask gives NaN
 
-        logits: torch.Tensor = self.model(input_ids=tokens, attention_mask=mask, use_cache=False).logits
+        options = {"logits_to_keep": positions} if positions is not None and self._selects_logits else {}
+        logits: torch.Tensor = self.model(input_ids=tokens, attention_mask=mask, use_cache=False, **options).logits
+        if positions is not None and not options:
+            logits = logits[:, positions]
+
         return logits.to(torch.promote_types(logits.dtype, torch.float32)).movedim(-1, 1)
+
+
+def _takes_logits_to_keep(model: Any) -> bool:
+    return "logits_to_keep" in inspect.signature(model.get_base_model().forward).parameters
+
+
+def find_labelled_positions(labels: torch.Tensor, ignored_label: int) -> torch.Tensor:
+    """Return the positions at which any sequence of a batch has a label."""
+    return (labels != ignored_label).any(0).nonzero()[:, 0]
 
 
 def select_targets(peft: Any, model: Any, targets: Sequence[str]) -> list[str] | str:

@@ -19,10 +19,12 @@ from safetensors import SafetensorError, safe_open
 
 from hansa.config import registry, validation
 from hansa.config.checkpoints import locate
-from hansa.config.checkpoints.manifest import hash_file
+from hansa.config.checkpoints.hub_errors import explain_error, explain_hub_error
+from hansa.config.checkpoints.manifest import INDEX, hash_file
 from hansa.config.checkpoints.names import is_pinned, split_digest
 from hansa.core.tensor import Array
-from hansa.data.lazy.tokens import IGNORED, encode_with_end
+from hansa.data.lazy.chat_format import IGNORED
+from hansa.data.lazy.tokens import encode_with_end
 from hansa.errors import ConfigError, DataError, MissingExtra
 from hansa.learners.torch.model.conversion import bytes_of
 from hansa.learners.torch.model.hub_kernels import disable_hub_kernels
@@ -31,7 +33,6 @@ DIGEST_BYTES: Final = 32
 UNKNOWN_DIGEST: Final = bytes(DIGEST_BYTES)
 """The digest of a checkpoint whose folder holds no weights."""
 _WEIGHTS: Final = "model.safetensors"
-_INDEX: Final = "model.safetensors.index.json"
 
 
 @final
@@ -207,7 +208,7 @@ class Checkpoint:
         )  # from_pretrained prefers this file
         if not entry:
             has_single_file = self.library().utils.has_file(name, _WEIGHTS, revision=revision)
-            entry = _WEIGHTS if has_single_file else _INDEX
+            entry = _WEIGHTS if has_single_file else INDEX
 
         if not entry.endswith(".json"):
             return [entry]
@@ -274,7 +275,7 @@ class Checkpoint:
         utils = self.library().utils
         with self._translate_errors():
             adapters = utils.find_adapter_config_file(name, revision=revision)
-            has_safetensors = any(utils.has_file(name, file, revision=revision) for file in (_WEIGHTS, _INDEX))
+            has_safetensors = any(utils.has_file(name, file, revision=revision) for file in (_WEIGHTS, INDEX))
 
         if adapters is not None:  # an adapter config can point to an arbitrary base model
             raise ConfigError(
@@ -316,10 +317,19 @@ class Checkpoint:
             yield
         except ConfigError:
             raise
-        except (OSError, ValueError, RuntimeError, KeyError, SafetensorError) as error:
+        except (
+            OSError,
+            ValueError,
+            RuntimeError,
+            KeyError,
+            SafetensorError,
+            _import_hub().utils.httpx.HTTPError,
+        ) as error:
+            if explanation := explain_hub_error(error):
+                raise ConfigError(f"the model {self.base!r} cannot be loaded: {explanation}") from error
             raise ConfigError(
-                f"the model {self.base!r} cannot be loaded ({first_line(error)}); give a Hugging Face Hub model name, or a"
-                " folder with config.json and safetensors weights"
+                f"the model {self.base!r} cannot be loaded ({explain_error(error)}); give a Hugging Face Hub model name,"
+                " or a folder with config.json and safetensors weights"
             ) from error
         finally:
             logs.set_verbosity(level)

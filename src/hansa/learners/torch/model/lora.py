@@ -67,7 +67,8 @@ class LoRA:
         exchange_base_weights: whether to exchange the adapted base matrices too, for protocols that fold adapters into them, such as
             :class:`~hansa.horizontal.lora.fedex_lora.FedExLoRA`. Other protocols would fully fine-tune them. The adapters
             alone are then incomplete, so ``save_pretrained`` raises an error: merge the model and save that.
-        dtype: the base's dtype; ``"auto"`` keeps the checkpoint's. 16-bit dtypes are slow on most CPUs.
+        dtype: the base's dtype; ``"auto"`` keeps the checkpoint's, except that a CPU trains in float32, because 16-bit dtypes
+            are several times slower on most.
         quantized: 8 for LLM.int8 or 4 for NF4 (QLoRA) weights in the base's linear layers, through ``bitsandbytes``.
         gradient_checkpointing: whether to recompute activations in the backward pass, which saves memory.
         dropout: the dropout probability on the adapters' inputs.
@@ -203,7 +204,9 @@ class LoRA:
             unfreeze_base_layers(adapted, self.base)
 
         padding = get_pad_token_id(adapted.config) if self.classes else None
-        return Adapted(adapted, digest, digested, padding)
+        module = Adapted(adapted, digest, digested, padding)
+        module.widens_on_cpu = self.dtype == "auto" and not self.quantized
+        return module
 
     def _load_base(self, source: Checkpoint, kind: str, config: Any, heads: Sequence[str]) -> Any:
         """Load the base's weights, of which only those of ``heads`` may be missing or have another shape."""
