@@ -79,7 +79,7 @@ DATA = "iris"
 ANYTHING = Policy(
     protocols=("*",), learners=("*",), submitters=("*",), data=("*",), aggregators=("*",), min_parties=1,
     approval="automatic", min_key_level="toy", expressions="any", published_constructions_only=False,
-    hold_retraining=False, allow_exact_histograms=True,
+    hold_retraining=False, allow_exact_histograms=True, allow_nonprivate_language_models=True,
 )  # fmt: skip
 PLAN = """
 name = "trial"

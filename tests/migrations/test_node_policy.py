@@ -118,7 +118,7 @@ def test_written_values_stay_and_a_deleted_line_then_gives_the_default(home):
 
 @pytest.mark.parametrize("written", [(), ("allow_open_sums",), ("allow_okamoto_uchiyama",)])
 def test_owner_is_told_of_each_permission_that_is_no_longer_the_default(home, written):
-    names = ("allow_okamoto_uchiyama", "allow_open_sums", "allow_exact_histograms")
+    names = ("allow_okamoto_uchiyama", "allow_open_sums", "allow_exact_histograms", "allow_nonprivate_language_models")
     file = make_old(home, "0.8", "[policy]\n" + "".join(f"{name} = true\n" for name in written))
 
     expected = [

@@ -26,9 +26,11 @@ from hansa.data.neighbours import list_public_sizes
 from hansa.errors import ConfigError, MissingExtra
 from hansa.plan import Plan
 from hansa.plan.fleet_services import DESCRIBE_ROUNDS, TRY_EXPORT
+from hansa.privacy.exposure import describe_memorization
 from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.query_text import format_driver_queries, format_study
 from hansa.privacy.statement import Disclosure, Statement, list_prominent_threats, models_in, statement
+from hansa.privacy.statement_record import render_exposure
 from hansa.simulation.checks import check
 from hansa.simulation.loader_settings import list_loader_warnings
 from hansa.simulation.plan_data import (
@@ -295,6 +297,10 @@ def explanation(plan: Plan, *, daily_users: int | None = None) -> Explanation:
     privacy = statement(plan, measured.population, measured.party_sizes)
     privacy = privacy.with_lineage(trace_plan(plan, Path("runs")), fingerprints)
 
+    prominent_threats = list_prominent_threats(plan, measured.population)
+    if memorization := describe_memorization(plan, privacy.dp):
+        prominent_threats += render_exposure([memorization], privacy.remedy)
+
     settings = _get_settings(plan.protocol)
 
     return Explanation(
@@ -315,7 +321,7 @@ def explanation(plan: Plan, *, daily_users: int | None = None) -> Explanation:
         stage_notes=list(list_notes(plan.protocol, stages(plan.aggregation)).values()),
         has_devices=plan.protocol.terms().has_devices,
         study=plan.study,
-        prominent_threats=list_prominent_threats(plan, measured.population),
+        prominent_threats=prominent_threats,
     )
 
 

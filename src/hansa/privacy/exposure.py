@@ -18,6 +18,7 @@ from hansa.core.privacy.threat_model import EACH_HOST, THE_SERVER, Harm, Leak, N
 from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
 from hansa.core.site import list_programs
 from hansa.plan import Plan
+from hansa.plan.language_models import ModelKind, find_model_kind, trains_language_model, trains_model
 from hansa.privacy.claims import has_central_noise, has_distributed_noise, needs_client_metrics
 from hansa.privacy.rating import rate_guarantee
 from hansa.privacy.threat_models import list_revealed
@@ -41,6 +42,7 @@ _TOY_KEYS: Final = (
 _OTHER_CODE: Final = (
     "can read whatever the training code chooses to send, even whole records, so every protection relies on that code"
 )
+_REPEATS_RECORDS: Final = "repeat a record word for word, by typing its first words"
 
 
 def describe_exposure(plan: Plan, claims: Sequence[DPClaim], cohort: int | None) -> tuple[list[str], str]:
@@ -63,6 +65,11 @@ def describe_exposure(plan: Plan, claims: Sequence[DPClaim], cohort: int | None)
         reader = THE_SERVER if "aggregation" in plan.protocol.uses else "whoever receives a message"
         leaks.append(Leak(f"{reader} {_OTHER_CODE}", Harm.RECORDS))
 
+    # A report shows only the first leak, and every site can exploit this one, with no skill and no malicious code.
+    if memorization := describe_memorization(plan, claims):
+        position = 0 if trains_language_model(plan) else len(leaks)
+        leaks.insert(position, Leak(memorization, Harm.RECORDS))
+
     leaks += _list_views(plan, plan.protocol, plan.aggregation, claims, cohort)
     for analysis, aggregation in plan.protocol.list_analyses(plan.aggregation):
         leaks += _list_views(plan, analysis, aggregation, analysis.dp_claims, cohort)
@@ -80,6 +87,23 @@ def describe_exposure(plan: Plan, claims: Sequence[DPClaim], cohort: int | None)
 
     leaks.sort(key=lambda leak: leak.harm)
     return list(dict.fromkeys(leak.text for leak in leaks)), _name_remedy(plan, claims)
+
+
+def describe_memorization(plan: Plan, claims: Sequence[DPClaim]) -> str:
+    """Return a clause on what a language model gives away; empty if the plan has strong DP, or shows no sign of one."""
+    kind = find_model_kind(plan)
+    if kind is ModelKind.OTHER or any(map(_is_strong, claims)):
+        return ""
+
+    readers = _name_result_readers(plan)
+    if kind is ModelKind.LANGUAGE_MODEL:
+        return f"{readers} can make the language model {_REPEATS_RECORDS}"
+
+    # Only the user's code decides whether it tunes a pretrained model to generate text.
+    tunes_checkpoint = _runs_other_code(plan) and bool(plan.checkpoints)
+    if trains_language_model(plan) or tunes_checkpoint:
+        return f"if the model generates text, {readers} can make it {_REPEATS_RECORDS}"
+    return ""
 
 
 def has_plugin_query(protocol: Protocol) -> bool:
@@ -207,7 +231,7 @@ def _describe_result(plan: Plan, claims: Sequence[DPClaim]) -> Leak:
         return Leak("whoever reads the run's report sees its counts and metrics", Harm.LIMITED)
 
     has_devices = protocol.terms().has_devices
-    readers = "whoever gets the result" if has_devices else "the other sites and whoever gets the result"
+    readers = _name_result_readers(plan)
     units = {claim.unit for claim in claims if _is_strong(claim)}
     has_exact_queries = any(not analysis.dp_claims for analysis, _ in protocol.list_analyses(plan.aggregation))
     if units and not has_exact_queries:
@@ -215,7 +239,7 @@ def _describe_result(plan: Plan, claims: Sequence[DPClaim]) -> Leak:
         unit = "one record" if "example" in units else contributor
         return Leak(f"{readers} can learn no more about {unit} than differential privacy allows", Harm.LIMITED)
 
-    if _trains_model(plan):
+    if trains_model(plan):
         text = "may be able to tell from the model whose records were used, and infer some of their values"
     else:
         text = (
@@ -225,8 +249,9 @@ def _describe_result(plan: Plan, claims: Sequence[DPClaim]) -> Leak:
     return Leak(f"{readers} {text}", Harm.INFERENCE)
 
 
-def _trains_model(plan: Plan) -> bool:
-    return "learner" in plan.protocol.uses and get_protocol_facts(plan.protocol).scored_model is None
+def _name_result_readers(plan: Plan) -> str:
+    has_devices = plan.protocol.terms().has_devices
+    return "whoever gets the result" if has_devices else "the other sites and whoever gets the result"
 
 
 def _name_remedy(plan: Plan, claims: Sequence[DPClaim]) -> str:
@@ -237,9 +262,9 @@ def _name_remedy(plan: Plan, claims: Sequence[DPClaim]) -> str:
     remedy = "differential privacy at each site"
     if plan.protocol.question is not None:
         return f"{remedy} (record_level_dp, if the query supports it)"
-    if not _trains_model(plan):
+    if not trains_model(plan):
         return ""
-    if _runs_other_code(plan) or plan.protocol.driver:
+    if _runs_other_code(plan) or plan.protocol.driver or trains_language_model(plan):
         return f"{remedy} (a [privacy] table in the plan)"
     if plan.embeddings:
         return f"{remedy} (hansa init --private)"

@@ -83,6 +83,7 @@ _PERMISSIVE_POLICY: Final = Policy(
     approval="automatic",
     expressions="any",
     min_key_level="toy",
+    allow_nonprivate_language_models=True,
     published_constructions_only=False,
     check_every_delta=False,
     hold_retraining=False,

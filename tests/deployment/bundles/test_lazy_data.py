@@ -49,7 +49,7 @@ def write_texts(folder, rng):
 
     records = [{"text": " ".join(rng.choice(list("abc"), 1 + row % 5)), "label": "xy"[row % 2]} for row in range(40)]
     write(folder, {"notes.jsonl": "\n".join(map(json.dumps, records))})
-    return f"text:{folder}/notes.jsonl?tokenizer={folder}/words"
+    return f"text:{folder}/notes.jsonl?tokenizer={folder}/words&task=classification"
 
 
 @pytest.mark.parametrize("write_data", [write_images, write_texts])
@@ -63,7 +63,10 @@ def test_nodes_train_the_model_of_the_simulation(tmp_path, write_data):
     async def scenario():
         async with start(tmp_path, CONFINED_IF_POSSIBLE) as fed:
             for node in fed.nodes.values():
-                node.settings = replace(node.settings, data={DATA: Binding(source, test=0.0)})
+                policy = replace(
+                    node.settings.policy, allowed_models=("hf:*", "sha256:*")
+                )  # the plan pins its tokenizer
+                node.settings = replace(node.settings, data={DATA: Binding(source, test=0.0)}, policy=policy)
             run = await submit(fed, project)
             await review(fed, run)
             return await finish(fed, run)

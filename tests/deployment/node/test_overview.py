@@ -134,3 +134,13 @@ def test_purpose_is_agreed_bounded_and_quoted(tmp_path):
     assert review(stated)[0][1].lead == "The submitter writes: \"Größe: 'x' REMAINING RISK\\x1b[2J\""
     with pytest.raises(PlanError, match="purpose"):
         replace(plain, purpose="x" * 501)
+
+
+def test_first_screen_warns_of_a_language_model_that_only_the_binding_shows(tmp_path):
+    facts = make_facts(DATA)
+    facts = replace_struct(facts, risks=replace_struct(facts.risks, repeats_records=True))
+    declared = statement(parse(tmp_path, FEDAVG))
+
+    overview, _ = split_review(PendingRun("r", "trial", "ada", "chats", "", statement=declared, facts=facts))
+    assert list_warnings(overview) == ["Memorization"]
+    assert "word for word" in flatten(overview[-1]) and "[privacy]" in flatten(overview[-1])

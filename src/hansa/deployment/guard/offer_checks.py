@@ -19,7 +19,7 @@ from hansa.deployment.guard.driver_runs import require_valid_coordinator
 from hansa.deployment.guard.policy import Policy, RunRequest, check_peers, list_obstacles
 from hansa.deployment.guard.policy.budget_checks import require_bounded_persons
 from hansa.deployment.guard.policy.refusal import collect_into, refuse_if_any
-from hansa.deployment.guard.source_checks import list_source_obstacles, names_persons
+from hansa.deployment.guard.source_checks import apply_bound_task, list_source_obstacles, names_persons
 from hansa.deployment.guard.submitted_code import explain_refused_code, refuses_code
 from hansa.deployment.identity.coordinator_names import to_policy_name
 from hansa.deployment.identity.names import HUB, party_name
@@ -197,6 +197,9 @@ def list_offer_obstacles(
 
     A rehearsal predicts the decision of other machines, so this machine's operating system plays no part in it.
     """
+    if find_data_owner(offer, plan, me):
+        plan = apply_bound_task(settings.data.get(offer.data), plan)
+
     obstacles = list_policy_obstacles(settings.policy, offer, plan, roster=offer, me=me)
     if not settings.policy.grants(offer.data, offer.submitter):
         return obstacles

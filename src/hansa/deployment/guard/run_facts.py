@@ -13,11 +13,12 @@ from hansa.deployment.guard.offer_checks import find_data_owner, select_policy
 from hansa.deployment.guard.other_sites import OtherSites
 from hansa.deployment.guard.policy.budget_checks import bounds_persons
 from hansa.deployment.guard.policy.comparison import WeakerSetting, list_weaker_settings
+from hansa.deployment.guard.policy.noise_checks import has_strong_noise
 from hansa.deployment.guard.policy.profiles import describe_run_promise, has_open_sums
 from hansa.deployment.guard.privacy_ledger import DataBudgets
 from hansa.deployment.guard.role_options import get_party_options
 from hansa.deployment.guard.shared_names import list_shared
-from hansa.deployment.guard.source_checks import names_persons
+from hansa.deployment.guard.source_checks import apply_bound_task, names_persons
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.data_versions import BoundVersion
@@ -148,6 +149,7 @@ class RiskFacts(msgspec.Struct, frozen=True):
         related_version: the version of the data in the related run; empty if there is none, or it is not known.
         confinement: what the plan's code bundle can reach on this node; empty if it has none.
         bounds_persons: whether the plan's noise covers all rows of a person.
+        repeats_records: whether the run trains a language model on this site's data, without strong noise.
     """
 
     promise: str
@@ -156,6 +158,7 @@ class RiskFacts(msgspec.Struct, frozen=True):
     related_version: str
     confinement: str = ""
     bounds_persons: bool = False
+    repeats_records: bool = False
 
 
 class RunFacts(msgspec.Struct, frozen=True):
@@ -261,6 +264,8 @@ def collect_facts(
     has_person = data is not None and names_persons(settings.data[offer.data], plan)
     row_charges = budgets.ledger.expenses.count_row_charges(offer.data)
     promise = describe_run_promise(policy, offer.data, plan, has_person=has_person, row_charges=row_charges)
+    bound_plan = apply_bound_task(settings.data.get(offer.data), plan)
+    trains_language_model = owns_data and bound_plan.summary.safeguards.trains_language_model
     risks = RiskFacts(
         promise=promise if owns_data else "",
         has_open_sums=owns_data and has_open_sums(plan),
@@ -268,6 +273,7 @@ def collect_facts(
         related_version=str(related_data.version) if related_data else "",
         confinement=settings.bundles.describe_confinement() if plan.bundle else "",
         bounds_persons=bounds_persons(summary, plan.statement),
+        repeats_records=trains_language_model and not has_strong_noise(policy, plan.statement.dp),
     )
 
     scored_weights = summary.safeguards.scored_weights

@@ -24,6 +24,7 @@ from hansa.deployment.guard.policy.table import Policy, abbreviate, importable
 from hansa.deployment.wire.plan_summary import resolve_columns
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import DataError
+from hansa.plan.language_models import SUPERVISED_TASKS
 from hansa.plan.preparation import list_names
 from hansa.plan.stated_source import StatedSource
 
@@ -97,6 +98,20 @@ def names_persons(binding: Binding, plan: Described) -> bool:
     scheme = binding.parsed_source.scheme
     is_class_folder = scheme == "images" or (scheme == "folder" and has_embeddings(plan))
     return is_class_folder or bool(binding.source_options.get("person"))
+
+
+def apply_bound_task(binding: Binding | None, plan: Described) -> Described:
+    """Return a plan whose summary says whether it trains a language model on this binding.
+
+    A plan need not state any source, and then only the node knows that its model will read texts.
+    """
+    safeguards = plan.summary.safeguards
+    if binding is None or binding.parsed_source.scheme != "text" or not safeguards.binding_decides_task:
+        return plan
+
+    is_supervised = binding.source_options.get("task") in SUPERVISED_TASKS
+    safeguards = structs.replace(safeguards, trains_language_model=not is_supervised)
+    return structs.replace(plan, summary=structs.replace(plan.summary, safeguards=safeguards))
 
 
 def _check_table_as_text(

@@ -38,6 +38,7 @@ _SWITCHES_0_3: Final = {
     "allow_shared_noise": False,
     "allow_open_sums": True,
     "allow_exact_histograms": True,
+    "allow_nonprivate_language_models": True,
 }
 _SWITCHES_0_4: Final = _SWITCHES_0_3 | {
     "trust_hub": False,
@@ -56,6 +57,7 @@ _SWITCHES_0_9: Final = _SWITCHES_0_8 | {
     "allow_okamoto_uchiyama": False,
     "allow_open_sums": False,
     "allow_exact_histograms": False,
+    "allow_nonprivate_language_models": False,
 }
 
 _DISCLOSURE_0_3: Final[dict[str, Any]] = {

@@ -107,7 +107,7 @@ def test_every_setting_of_a_rule_overrides_the_policy_and_keeps_the_budgets():
         "expressions": "none", "per_site_output": True, "share_reasons": True, "allow_evaluation": True,
         "allow_checkpoints": True, "allow_vertical_models": True, "allow_okamoto_uchiyama": True,
         "allow_split_learning": False, "allow_shared_noise": True, "hold_retraining": True,
-        "allow_open_sums": True, "allow_exact_histograms": True,
+        "allow_open_sums": True, "allow_exact_histograms": True, "allow_nonprivate_language_models": True,
     }  # fmt: skip
     assert set(values) == {item.name for item in fields(PolicyRule)}
     policy = Policy(max_epsilon={"hearts": 2.0}, published_constructions_only=True, rules=(PolicyRule(**values),))

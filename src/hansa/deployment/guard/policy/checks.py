@@ -20,6 +20,7 @@ from hansa.config.toml import inline
 from hansa.core.disclosure.outline import PER_SITE_REASON, find_violations
 from hansa.core.initial_model import SCHEME
 from hansa.core.privacy.claim import DPClaim
+from hansa.core.privacy.strength import MAX_STRONG_EPSILON
 from hansa.core.terms import UNCOUNTED
 from hansa.core.update import UNREACHED_CLIP_NORM
 from hansa.deployment.guard.policy import floors
@@ -184,6 +185,7 @@ def _check_terms(policy: Policy, plan: PlanSummary, request: RunRequest, claims:
         *_check_coalitions(policy, plan, request),
         *_check_open_sums(policy, plan, request, claims),
         *_check_exact_histograms(policy, plan, request),
+        *_check_language_model(policy, plan, request, claims),
         *(() if needs_noise else _check_row_counts(policy, plan, claims)),
         *_check_disclosure_rules(policy, plan),
         *_check_workload(policy, plan, request.data),
@@ -443,6 +445,30 @@ def _check_exact_histograms(policy: Policy, plan: PlanSummary, request: RunReque
     yield (
         "allow_exact_histograms",
         f"= false does not allow exact histograms, which show the server single people; {remedy}",
+    )
+
+
+def _check_language_model(
+    policy: Policy, plan: PlanSummary, request: RunRequest, claims: Sequence[DPClaim]
+) -> Violations:
+    """Check that a language model trains with strong noise, unless the owner has admitted that it may repeat records."""
+    safeguards = plan.safeguards
+    is_allowed = policy.allow_nonprivate_language_models or has_strong_noise(policy, claims)
+    if not safeguards.trains_language_model or is_allowed:
+        return
+
+    subject = "a language model without strong differential privacy at each site"
+    remedy = (
+        f'write a [privacy] table with unit = "example" and an epsilon of at most {MAX_STRONG_EPSILON:g}, or ask the'
+        f" node's owner to admit it ({format_admit_command(request.run)})"
+    )
+    if safeguards.binding_decides_task:
+        remedy += (
+            ". If the model generates no text, give the plan's text: source task=classification or task=regression"
+        )
+    yield (
+        "allow_nonprivate_language_models",
+        f"= false does not allow {subject}, because it can repeat a record word for word; {remedy}",
     )
 
 

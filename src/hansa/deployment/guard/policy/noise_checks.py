@@ -58,6 +58,8 @@ def _find_shortfall(policy: Policy, claim: DPClaim) -> str:
     epsilon = claim.epsilon if claim.replace_epsilon is None else claim.replace_epsilon
     if epsilon is None:
         return "noise whose epsilon this node cannot compute"
+    if claim.is_per_round:
+        return "noise whose epsilon covers only one of an unlimited number of rounds"
     if not epsilon <= MAX_STRONG_EPSILON:
         return f"noise with an epsilon of {epsilon:.4g} for one row"
     if claim.delta > policy.max_delta:

@@ -327,6 +327,8 @@ class Policy:
         allow_exact_histograms: whether boosting may show the server exact histograms, from which it can read single people's
             outcomes even in a secure sum. They come with ``propose_trees = false``, and with the metrics ``average_precision``
             and ``ks``. ``min_rows = 1`` allows them too.
+        allow_nonprivate_language_models: whether a run may train a language model without strong noise at the sites,
+            although whoever gets that model can make it repeat a record word for word.
         allow_evaluation: whether the owner's approval suffices for ``hansa evaluate``. Its model file then need not be in
             ``allowed_models``, and this site may evaluate alone unless ``min_parties`` is above 2. It has no effect under
             automatic approval.
@@ -419,6 +421,9 @@ class Policy:
     )
     allow_exact_histograms: bool = setting(
         False, is_higher, risk="the server may read single people's outcomes from the histograms of boosted trees"
+    )
+    allow_nonprivate_language_models: bool = setting(
+        False, is_higher, risk="whoever gets a language model may make it repeat this site's records word for word"
     )
     allow_evaluation: bool = setting(True, is_higher)
     allow_checkpoints: bool = setting(True, is_higher)

@@ -48,6 +48,7 @@ _SWITCHES: Final = {
     "share_reasons": True,
     "allow_open_sums": True,
     "allow_exact_histograms": True,
+    "allow_nonprivate_language_models": True,
     "allow_okamoto_uchiyama": True,
     "published_constructions_only": False,
     "expressions": "approved",

@@ -225,6 +225,13 @@ def _describe_protection(statement: Statement, facts: RunFacts, sections: Mappin
         )
         yield Item("Open sums", text, tone="open")
 
+    if facts.risks.repeats_records:
+        text = (
+            "A language model that is trained without strong differential privacy ([privacy] in the plan) can repeat"
+            " this site's records word for word. If you approve, you accept that."
+        )
+        yield Item("Memorization", text, tone="open")
+
     yield from _describe_encryption(statement)
 
     # An owner who read this before every monthly training would learn to ignore it.
