@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from hansa.artifacts.assessment_text import describe_rows, format_interval
+from hansa.artifacts.chat_scores import describe_chat_scores, describe_memorization
 from hansa.artifacts.metric_text import format_metric, get_label
 from hansa.core.assessment import Assessment, Comparison, OwnComparison
 from hansa.core.escaping import printable
@@ -55,6 +56,8 @@ def explain_absence(own: OwnComparison) -> str:
 
 def describe_own_comparison(own: OwnComparison) -> list[str]:
     """Return the lines that show an owner their comparison in the terminal."""
+    if own.chats is not None and own.memorization is not None:
+        return [*describe_chat_scores(own.chats, is_local=True), *describe_memorization(own.memorization)]
     if own.result is None:
         return explain_absence(own).splitlines()
     return describe_comparison(own.result)

@@ -25,6 +25,7 @@ from hansa.artifacts.sklearn_hint import NotAnEstimator
 from hansa.artifacts.unfinished_model import describe_mark, read_mark
 from hansa.config import registry, schema
 from hansa.config.extras import Need, require
+from hansa.core.chat_scores import ChatComparison
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
 from hansa.core.model.bends import append_bends, name_bends
@@ -49,6 +50,15 @@ TO_SKLEARN: Final[Service[Callable[[ModelArtifact, Iterable[Any] | None, bool], 
     "hansa.artifacts.sklearn_estimator"
 )
 """Builds the estimator of :meth:`ModelArtifact.to_sklearn`."""
+
+ANSWER_PROMPTS: Final[Service[Callable[[ModelArtifact, Path, Plan | None, bool], Predictions]]] = Service(
+    "hansa.artifacts.chat_prediction"
+)
+"""Returns a language model's answers to a file of prompts."""
+SCORE_CHAT_FILE: Final[Service[Callable[[ModelArtifact, Path, Plan | None], ChatComparison]]] = Service(
+    "hansa.artifacts.chat_prediction"
+)
+"""Returns the scores of a language model and its base on a file of chats."""
 
 _TRUSTED_CODE: Final = ("sklearn.linear_model:*",)
 """What the learner in a model file may import without ``trust_code``."""

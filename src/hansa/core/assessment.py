@@ -9,6 +9,9 @@ from collections.abc import Sequence
 from typing import Final, Literal, Protocol, TypeAlias, runtime_checkable
 
 import msgspec
+from msgspec.structs import replace
+
+from hansa.core.chat_scores import ChatComparison, Memorization
 
 Source: TypeAlias = Literal["parties", "unseen", "central", "guest", "site", "file"]
 """Whose rows were scored: the training sites' together, those of the sites that did not train, the server's test set, a
@@ -269,11 +272,20 @@ class OwnComparison(msgspec.Struct, frozen=True):
             comparison that has ``failed`` may be tried again, unlike one that is ``impossible``.
         result: the comparison, once it is ``done``.
         reason: why it has failed or is impossible, as a clause.
+        chats, memorization: what a language model has in place of ``result``.
     """
 
     state: Literal["none", "available", "running", "done", "failed", "impossible"]
     result: Comparison | None = None
     reason: str = ""
+    chats: ChatComparison | None = None
+    memorization: Memorization | None = None
+
+    def without_quotes(self) -> OwnComparison:
+        """Return the comparison without the memorized answers, for a folder that its owner may pass on."""
+        if self.memorization is None:
+            return self
+        return replace(self, memorization=replace(self.memorization, examples=[]))
 
     @property
     def can_start(self) -> bool:

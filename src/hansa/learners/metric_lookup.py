@@ -25,11 +25,12 @@ from hansa.learners.metric_traits import Better, Format, MetricTraits
 Declarations: TypeAlias = Mapping[str, Metric | MetricTraits | Better]
 """What a learner's own metrics declare, by name: the metrics themselves, their stored traits, or only their directions."""
 
-_LOSSES: Final = {
+_LEARNERS_OWN: Final = {
     "loss": MetricTraits(better="smaller", is_mean=True, rank=5),
     "cross_entropy": MetricTraits(better="smaller", is_mean=True),
+    "token_accuracy": MetricTraits(better="larger", format="percent", is_mean=True, rank=2),
 }
-"""The losses that learners compute themselves. The loss ranks late, because it is unbounded if a model lacks a class."""
+"""The metrics that learners compute themselves. The loss ranks late, because it is unbounded if a model lacks a class."""
 _UNDECLARED: Final = MetricTraits()
 
 
@@ -52,9 +53,9 @@ def get_traits(name: str, declared: Declarations | None = None) -> MetricTraits:
 
 
 def _get_registered_traits(name: str) -> MetricTraits:
-    """Return the traits of a loss, or of the built-in or plugin metric with exactly this spelling."""
-    if name in _LOSSES:
-        return _LOSSES[name]
+    """Return the traits of a learner's own metric, or of the built-in or plugin metric with exactly this spelling."""
+    if name in _LEARNERS_OWN:
+        return _LEARNERS_OWN[name]
     if name != registry.normalize_name(name) or not registry.may_find("metrics", name):
         return _UNDECLARED
 

@@ -19,6 +19,7 @@ from hansa.artifacts.model_artifact import ModelArtifact, read_model
 from hansa.artifacts.saved_run import read_run
 from hansa.config import registry
 from hansa.config.plan_files import content_of
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.initial_model import digest_weights
 from hansa.core.introspection import implements
 from hansa.core.learner import Learner, uses_dp_sgd
@@ -103,8 +104,10 @@ class FinishedModel:
         return self.training is not None and self.has_repeatable_split and has_split_key(self.training)
 
 
-def read_finished_model(path: Path, *, best: bool = False, trust_code: bool = False) -> FinishedModel:
-    """Read the model of a run folder or a model file.
+def read_finished_model(
+    path: Path, *, best: bool = False, trust_code: bool = False, is_local: bool = False
+) -> FinishedModel:
+    """Read the model of a run folder or a model file. It may be a language model only if the evaluation ``is_local``.
 
     Raises:
         ConfigError: the model cannot be evaluated on a single table, for example because it is vertical.
@@ -113,7 +116,7 @@ def read_finished_model(path: Path, *, best: bool = False, trust_code: bool = Fa
     if path.is_file() and best:
         raise ConfigError(f"--best needs a run, but {path} is a file")
     if path.is_file() and not is_in_run_folder:
-        return FinishedModel(_require_table_model(read_model(path, trust_code=trust_code)), path.stem)
+        return FinishedModel(_require_scorable(read_model(path, trust_code=trust_code), is_local), path.stem)
 
     saved = read_run(path.parent if path.is_file() else path, trust_code=trust_code)
     plan = saved.parse_plan()
@@ -136,11 +139,19 @@ def read_finished_model(path: Path, *, best: bool = False, trust_code: bool = Fa
         remedy = "write one with hansa export RUN FILE.safetensors --party NAME, and evaluate that file"
         raise ConfigError(f"{path} has a model for each site; {remedy}") from error
 
-    _require_table_model(artifact)
+    _require_scorable(artifact, is_local)
     return FinishedModel(artifact, plan.name or saved.folder.resolve().name, plan, tuple(saved.table("members")))
 
 
-def _require_table_model(artifact: ModelArtifact) -> ModelArtifact:
+def _require_scorable(artifact: ModelArtifact, is_local: bool) -> ModelArtifact:
+    if get_learner_facts(artifact.learner).generates_text:
+        if is_local:
+            return artifact
+        raise ConfigError(
+            "the sites do not score a language model's answers for others; each owner sees them with hansa fetch, and"
+            " hansa evaluate RUN FILE scores a local file of chats"
+        )
+
     signature = artifact.signature
     if signature.withheld or "parties" in signature.recipe:
         reason = signature.withheld or "each site standardized its own rows"

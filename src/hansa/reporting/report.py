@@ -23,6 +23,7 @@ from markupsafe import Markup
 
 from hansa.artifacts import emulation_labels, metric_series, result_table, saved_run
 from hansa.artifacts.assessment_text import is_accuracy_misleading
+from hansa.artifacts.chat_scores import read_chat_scores
 from hansa.artifacts.comparison_file import read_own_comparison
 from hansa.artifacts.gains import Gains
 from hansa.artifacts.metric_text import describe_metric, format_metric
@@ -51,6 +52,7 @@ from hansa.privacy.query_text import format_study
 from hansa.reporting import classification, facts, fleet, model_quality, quality
 from hansa.reporting.assessments import SPLITS, list_assessments
 from hansa.reporting.attacks import render_attacks
+from hansa.reporting.chat_scores import render_chat_scores
 from hansa.reporting.column_effects import render_effects
 from hansa.reporting.details import DETAILS
 from hansa.reporting.disclosures import render_disclosures
@@ -336,6 +338,10 @@ def _render_result(run: SavedRun, at: str, assessments: Sequence[Assessment]) ->
     html = EMPTY.join(paragraph(f"{line}.", "" if index else "lead") for index, line in enumerate(lines))
     html += _render_privacy_cost(run) + _render_own_comparison(run)
 
+    chat_scores = read_chat_scores(run.status)
+    if chat_scores is not None:
+        return render_chat_scores(chat_scores) + html + _render_primary_metric(run, at, None, is_stated=True)
+
     gains = run.gains
     if gains is not None:
         html += render_gains(gains) if gains else paragraph(gains.verdict)
@@ -417,6 +423,8 @@ def _suggest_comparison(run: SavedRun, baselines: Mapping[str, float]) -> str:
     if kind.output != "model" or is_flower_app or facts.get_status(run) != "completed":
         return ""
 
+    if read_chat_scores(run.status) is not None:  # its own notes say how
+        return ""
     if LOCAL_ONLY in baselines:
         return "The run has no scores of local models on their sites' own test rows. Run it again to get them."
     party_models = {split_model(name)[0] for name in select_split(run.metrics, "party")}

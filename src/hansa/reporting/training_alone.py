@@ -9,6 +9,9 @@ from hansa.artifacts.comparison import explain_absence, list_notes, state_verdic
 from hansa.core.assessment import Comparison, OwnComparison
 from hansa.presentation.html_blocks import figures, paragraph
 from hansa.presentation.templating import render_macro
+from hansa.reporting.chat_scores import render_chat_scores, render_memorization
+
+_LOCAL = "This comparison is local: it was made here and sent to nobody."
 
 
 def render_overall(comparison: Comparison) -> Markup:
@@ -23,10 +26,12 @@ def render_overall(comparison: Comparison) -> Markup:
 
 def render_own(own: OwnComparison) -> Markup:
     """Render an owner's comparison, or why there is none."""
+    if own.chats is not None and own.memorization is not None:
+        return render_chat_scores(own.chats) + render_memorization(own.memorization) + paragraph(_LOCAL, "faint")
     if own.result is None:
         return paragraph(f"{explain_absence(own)}.")
 
-    scope = f"On {describe_rows(own.result.federated)}. This comparison is local: it was made here and sent to nobody."
+    scope = f"On {describe_rows(own.result.federated)}. {_LOCAL}"
     return _render_comparison(own.result, scope)
 
 

@@ -24,6 +24,7 @@ from time import perf_counter, time
 from typing import TYPE_CHECKING, Any, Final
 
 from hansa.artifacts import checkpoint_file, model_file, party_states, personal_models, result_table
+from hansa.artifacts.chat_scores import store_chat_scores
 from hansa.artifacts.gains import read_gains
 from hansa.artifacts.manifest import Manifest
 from hansa.artifacts.records import (
@@ -125,7 +126,8 @@ class Session:
         role_data: the data by role.
         inputs: earlier runs, keyed by the plan's input names.
         owner_requests: owner requests by party.
-        run_baselines: trains the baselines, given the completed run, the data with its sites, and a progress callback.
+        run_baselines: trains the baselines, given the completed run, the data with its sites, and a progress callback;
+            None if the run has none.
         determinants: what the run's manifest records.
         passed_inputs: the names of the inputs that the caller passed, rather than the plan.
         amnesia: whether to restart every self-starting program from its state at each save.
@@ -148,7 +150,7 @@ class Session:
     role_data: Mapping[str, FederatedData]
     inputs: Mapping[str, Earlier]
     owner_requests: Mapping[str, Sequence[Message]]
-    run_baselines: Callable[[Run, FederatedData, Callable[[int, int, str], None]], Baselines]
+    run_baselines: Callable[[Run, FederatedData, Callable[[int, int, str], None]], Baselines] | None
     determinants: Determinants
     passed_inputs: Sequence[str]
     amnesia: bool = False
@@ -564,7 +566,7 @@ class Session:
             run = replaced(run, privacy_cost=PrivacyCost.from_site_scores(scheduler.runtime.exact_scores.values()))
         if self.folder is not None and run.privacy_cost is not None:
             self.folder.annotate(run.privacy_cost.to_status())
-        if self.settings.baselines and status == "completed":
+        if status == "completed":
             run = self._add_baselines(run)
 
         traffic = {name: {"messages": counts.messages, "bytes": counts.nbytes} for name, counts in run.traffic.items()}
@@ -613,6 +615,9 @@ class Session:
 
     def _add_baselines(self, run: Run) -> Run:
         """Return a completed run with its baselines, or as an interrupted run if the user does not wait for them."""
+        if self.run_baselines is None:
+            return run
+
         baseline_trackers = [tracker for tracker in self.trackers if isinstance(tracker, BaselineTracker)]
 
         def show_progress(done: int, total: int, activity: str) -> None:
@@ -628,8 +633,16 @@ class Session:
                 run, status="interrupted", cause="interrupted from the keyboard while the baselines trained"
             )
 
-        seconds = perf_counter() - self.started
-        return replaced(run, baselines=baselines.central, gains=baselines.gains, seconds=seconds)
+        if self.folder is not None and baselines.chat_scores is not None:
+            self.folder.annotate(store_chat_scores(baselines.chat_scores))
+
+        return replaced(
+            run,
+            baselines=baselines.central,
+            gains=run.gains if baselines.gains is None else baselines.gains,
+            chat_scores=baselines.chat_scores,
+            seconds=perf_counter() - self.started,
+        )
 
     def _write_results(self, folder: RunFolder, run: Run) -> None:
         """Write the run's models, and the parties' final states and results."""

@@ -14,6 +14,7 @@ from hansa.artifacts import (
     result_table,
 )
 from hansa.artifacts.attack_effect import AttackEffect
+from hansa.artifacts.chat_scores import describe_chat_scores
 from hansa.artifacts.comparison import describe_comparison
 from hansa.artifacts.credit import describe_credits, total_credits
 from hansa.artifacts.gains import Gains
@@ -24,6 +25,7 @@ from hansa.artifacts.result_table import Tabular
 from hansa.artifacts.unfinished_model import UnfinishedModel
 from hansa.core.assessment import Assessment
 from hansa.core.capabilities import get_learner_facts, get_stage_facts
+from hansa.core.chat_scores import ChatComparison
 from hansa.core.message import Message
 from hansa.core.metric_names import Figure, Spread, has_split, read_figures
 from hansa.core.out_of_memory import describe_out_of_memory, is_out_of_memory
@@ -110,6 +112,8 @@ class FinishedRun(Protocol):
     @property
     def privacy_cost(self) -> PrivacyCost | None: ...
     @property
+    def chat_scores(self) -> ChatComparison | None: ...
+    @property
     def attack_effect(self) -> AttackEffect | None: ...
 
     @property
@@ -156,6 +160,7 @@ def list_results(run: FinishedRun, *, is_brief: bool) -> list[str]:
     return [
         *([f"cause: {run.cause}"] if run.cause else []),
         *([f"not private: {PUBLIC_NOISE}"] if claims and not run.provenance.has_secret_noise else []),
+        *([] if run.chat_scores is None else describe_chat_scores(run.chat_scores)),
         *_summarize_quality(run),
         *([] if run.privacy_cost is None else run.privacy_cost.describe()),
         *_summarize_gains(run, is_brief),
@@ -438,6 +443,7 @@ def _summarize_results(run: FinishedRun, is_brief: bool) -> list[str]:
     was_evaluated = has_split(metrics, "test", "party", "device", "received")
     was_trained = run.params is not None or has_split(metrics, "train")
     was_evaluated |= run.privacy_cost is not None and bool(run.privacy_cost.scores)
+    was_evaluated |= run.chat_scores is not None
     if was_trained and not (parties or was_evaluated or run.plan.protocol.driver):  # a driver may evaluate by itself
         lines.append("no model was evaluated: there are no test rows, or evaluation is disabled")
     return lines

@@ -191,7 +191,8 @@ def fetch(
 
     On a node, the command also writes the results that never leave that node: the site's personalized model, its part
     of a vertical model or its result table, and the model's columns and classes. It then compares the federated model
-    with one that is trained on the site's rows alone.
+    with one that is trained on the site's rows alone. For a language model, it also shows the site's training answers
+    that the model has memorized.
 
     If the run has results on other machines, the command says where they are.
     """

@@ -14,6 +14,8 @@ import typer
 
 from hansa.artifacts import model_file
 from hansa.artifacts.assessment_text import describe_assessment
+from hansa.artifacts.chat_scores import describe_chat_scores, store_chat_scores
+from hansa.artifacts.model_artifact import SCORE_CHAT_FILE
 from hansa.artifacts.saved_run import SavedRun, read_run
 from hansa.cli.home import Home, hint, home_of
 from hansa.cli.local.file_evaluation import evaluate_file
@@ -22,6 +24,7 @@ from hansa.cli.needs import model_needs
 from hansa.cli.output import Json, Quiet, emit, show
 from hansa.config.extras import require, source_needs
 from hansa.config.source_strings import Source
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.initial_model import OTHER_MODEL
 from hansa.errors import ConfigError, HansaError
 from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
@@ -50,7 +53,10 @@ def evaluate(
         ),
     ] = None,
     last: Annotated[
-        Path | None, typer.Argument(metavar="[TABLE]", help="A local table with the model's columns and its target.")
+        Path | None,
+        typer.Argument(
+            metavar="[TABLE]", help="A local table with the model's columns and its target, or a file of chats."
+        ),
     ] = None,
     *,
     data: Annotated[
@@ -83,6 +89,9 @@ def evaluate(
     Nothing is trained. With TABLE, the command scores the model on this machine. With --data, it submits an evaluation
     to the sites, waits for each owner to approve it once, and then fetches the report. To compare two models on the
     same rows, name a second run as OTHER. The sites score a script's model with that script's own evaluation.
+
+    For a LoRA language model, TABLE is a file of chats. The model and its base write each chat's last answer, and the
+    command prints their exact match, their token overlap and the share of answers that stop.
     """
     references = [argument for argument in (run, table, last) if argument is not None]
     local_table = None if data or len(references) == 1 else references.pop()
@@ -113,7 +122,8 @@ def evaluate(
         needs = [need for path in paths for need in model_needs(path)]
         require("hansa evaluate", [*needs, *(source_needs(Source.parse(local_table.name)) if local_table else ())])
 
-        models = [read_finished_model(path, best=best, trust_code=trust_code) for path in paths]
+        is_local = local_table is not None
+        models = [read_finished_model(path, best=best, trust_code=trust_code, is_local=is_local) for path in paths]
         if rows == "held_out" or (rows == "auto" and local_table is None and _invites_trained_site(models, parties)):
             models = [_undo_refit(model, path, trust_code) for model, path in zip(models, paths, strict=True)]
         for notice in filter(None, (model.artifact.notice for model in models)):
@@ -128,6 +138,15 @@ def evaluate(
             return
 
         model, *others = models
+        if any(get_learner_facts(each.artifact.learner).generates_text for each in models):
+            if others or rows == "held_out" or target or by:
+                raise ConfigError(
+                    "a language model is scored beside its base, on the chats of one file; remove OTHER, --rows, --target"
+                    " and --by"
+                )
+            _evaluate_chats(model, local_table, json)
+            return
+
         assessment = evaluate_file(
             model, local_table, rows=rows, target=target, other=others[0] if others else None, by=by
         )
@@ -138,6 +157,15 @@ def evaluate(
     else:
         for line in describe_assessment(assessment, classes):
             show(line)
+
+
+def _evaluate_chats(model: FinishedModel, file: Path, json: bool) -> None:
+    score_chat_file = SCORE_CHAT_FILE.load()
+    comparison = score_chat_file(model.artifact, file, model.training)
+    if json:
+        emit(store_chat_scores(comparison))
+    else:
+        show("\n".join(describe_chat_scores(comparison)))
 
 
 def _is_table(path: Path) -> bool:

@@ -8,7 +8,9 @@ from typing import Annotated, Any
 
 import typer
 
+from hansa.artifacts.model_artifact import ANSWER_PROMPTS, ModelArtifact
 from hansa.artifacts.prediction import Predictions
+from hansa.artifacts.saved_run import read_run
 from hansa.cli.home import Home, hint, home_of
 from hansa.cli.local.predict_vertical import holds_all_parts, predict_in_simulation, query_service, submit_prediction
 from hansa.cli.model_choice import Best, Party, TrustCode, choose_model
@@ -16,6 +18,7 @@ from hansa.cli.needs import model_needs
 from hansa.cli.output import Json, Quiet, emit, show_step, write
 from hansa.config.extras import NET, require, source_needs
 from hansa.config.source_strings import Source
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.csv_output import format_csv
 from hansa.core.plurals import format_count
 from hansa.data.readers.inference_rows import holds_images
@@ -33,8 +36,8 @@ def predict(
         Path | None,
         typer.Argument(
             metavar="TABLE",
-            help="The rows to predict: a table file or sql: source with the model's feature columns, an image, or a"
-            " folder of images.",
+            help="The rows to predict: a table file or sql: source with the model's feature columns, an image, a"
+            " folder of images, or a file of prompts.",
         ),
     ] = None,
     party: Party = "",
@@ -95,7 +98,8 @@ def predict(
     with an added column 'prediction', or 'relative_hazard' for a survival model. With several targets, it lists the targets whose probability
     is at least 0.5 or the --threshold, and each target also gets a column 'probability_TARGET'. If the run is a
     simulated vertical one, TABLE holds the guest's rows, and the output has each row's ID and prediction. If a fetched
-    run lacks its preprocessing, add --data NAME to take it from your node's dataset.
+    run lacks its preprocessing, add --data NAME to take it from your node's dataset. A LoRA language model
+    answers a txt file with a prompt on each line, or a CSV or JSON file with the field 'prompt' or 'messages'.
 
     'hansa predict RUN --data NAME' has the parties jointly predict the rows of the guest's dataset NAME. Only the
     guest's node can fetch the predictions.
@@ -144,7 +148,13 @@ def predict(
         artifact = choose_model(
             "hansa predict", run, party=party, data=data, best=best, home=home, trust_code=trust_code
         )
-        result = artifact.infer(table, with_probabilities=probabilities, strict=strict, threshold=threshold)
+        if get_learner_facts(artifact.learner).generates_text:
+            if probabilities or threshold is not None:
+                raise ConfigError("a language model writes answers, so --probabilities and --threshold do not apply")
+            result = _answer_prompts(artifact, table, strict=strict, trust_code=trust_code)
+        else:
+            result = artifact.infer(table, with_probabilities=probabilities, strict=strict, threshold=threshold)
+
         if threshold is not None and not quiet and not artifact.signature.targets:
             positive = (artifact.signature.classes or ["0", "1"])[1]
             share = f"{result.values.count(positive):,} of {format_count(len(result.values), 'row')}"
@@ -173,6 +183,12 @@ def predict(
             "hansa predict needs either a TABLE or --id, or --data alone for a vertical model; --out and --probabilities "
             "apply only to a TABLE, as do --party, --best and --strict"
         )
+
+
+def _answer_prompts(artifact: ModelArtifact, file: Path, *, strict: bool, trust_code: bool) -> Predictions:
+    training = read_run(artifact.source, trust_code=trust_code).parse_plan() if artifact.source.is_dir() else None
+    answer_prompts = ANSWER_PROMPTS.load()
+    return answer_prompts(artifact, file, training, strict)
 
 
 def _warn_of_skipped(result: Predictions, signature: Signature) -> None:

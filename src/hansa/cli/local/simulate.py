@@ -18,6 +18,7 @@ import typer
 import hansa.simulation.simulate as simulating
 from hansa import plan as planning
 from hansa._installation import join_command
+from hansa.artifacts.chat_scores import describe_chat_scores
 from hansa.artifacts.records import Tracker
 from hansa.cli.garbage_collection import pause_collection
 from hansa.cli.home import hint
@@ -322,7 +323,8 @@ def analyze(
 def _show_rehearsal(run: Run) -> None:
     """Print what nodes would make of a run to standard error, which keeps it out of an answer or JSON."""
     cost = [] if run.privacy_cost is None else run.privacy_cost.describe()
-    for line in (*cost, *run.rehearsal):
+    scores = [] if run.chat_scores is None else describe_chat_scores(run.chat_scores)
+    for line in (*scores, *cost, *run.rehearsal):
         hint(line)
 
 
@@ -438,6 +440,8 @@ def _suggest_next(run: Run, folder: Path, resume_command: str, resumed: bool) ->
         show_step(f"Next, to train longer: {resume_command} --set protocol.rounds={2 * last_round}")
     elif holds_all_parts(folder):
         show_step(f"Next, to predict the guest's new rows: {join_command(['hansa', 'predict', str(folder), 'TABLE'])}")
+    elif run.chat_scores is not None:
+        show_step(f"Next: {join_command(['hansa', 'predict', str(folder), 'PROMPTS.txt'])}")
     elif predicts_tables(run):
         show_step(suggest_prediction(folder, run.signature))
     else:

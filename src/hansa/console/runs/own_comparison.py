@@ -34,7 +34,7 @@ def render_own_comparison(context: Context, run: SavedRun) -> Markup:
     return render(
         "console/run/own_comparison.html",
         state=comparison.state,
-        outcome=render_own(comparison) if comparison.result or comparison.reason else EMPTY,
+        outcome=render_own(comparison) if comparison.state == "done" or comparison.reason else EMPTY,
         has_button=comparison.can_start and member.may_decide,
         url=make_run_url(run.folder.name),
         csrf_token=context.csrf_token,

@@ -56,6 +56,7 @@ class LearnerFacts:
             which in a simulation is in the same process.
         samples_by_index: whether its DP-SGD reads each batch by index from lazy data, with its persons and public size.
         balances_classes: whether it weights the classes by their frequencies at each party.
+        generates_text: whether it is a :class:`~hansa.learners.Torch` with a LoRA language model, whose answers can be scored.
         penalties: the values of ``l2`` among which a run is to choose, in ascending order; none if it has just one.
     """
 
@@ -91,4 +92,5 @@ class LearnerFacts:
     can_share_noise: bool = False
     samples_by_index: bool = False
     balances_classes: bool = False
+    generates_text: bool = field(default=False, kw_only=True)
     penalties: tuple[float, ...] = ()

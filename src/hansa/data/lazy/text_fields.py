@@ -99,6 +99,22 @@ def find_fields(keys: Sequence[str], chosen: Fields, task: str, name: str) -> Fi
     return Fields(text=text, label="" if task == "causal_lm" else matched.label)
 
 
+def find_prompt_field(keys: Sequence[str], chosen: Fields, name: str) -> Fields:
+    """Return the field of the ``messages`` or the ``prompt`` that a model is to answer. A record needs no response.
+
+    Raises:
+        DataError: none of several fields has a usual name.
+    """
+    matched = _match_fields(keys, chosen, name)
+    if matched.messages and not chosen.prompt:
+        return Fields(messages=matched.messages)
+
+    prompt = keys[0] if len(keys) == 1 else matched.prompt or matched.text
+    if not prompt:
+        raise DataError(f"{name} has the fields {', '.join(keys)[:200]}; name one of them prompt or messages")
+    return Fields(prompt=prompt)
+
+
 def _match_fields(keys: Sequence[str], chosen: Fields, name: str) -> Fields:
     """Return each field's key: the user's choice, or else the first of its usual names that occurs."""
     by_lowercase = {key.strip().lower(): key for key in keys}

@@ -141,7 +141,7 @@ def read_text(
         elif fields.label:
             targets = _parse_numbers(split)
 
-        dataset = tokens.TextDataset(split.records, fields, encoder, length, targets)
+        dataset = tokens.TextDataset(split.records, fields, encoder, length, targets, split.persons)
         return LocalData(lambda: dataset, size=len(dataset))
 
     def with_classes(class_names: tuple[str, ...]) -> LocalDataset:

@@ -16,6 +16,7 @@ from hansa.config.checkpoints import locate
 from hansa.config.checkpoints.hub_errors import explain_error
 from hansa.config.checkpoints.names import split_digest
 from hansa.data.lazy.chat_format import IGNORED, ChatFormat, Exchange
+from hansa.data.lazy.conversations import Conversation
 from hansa.data.lazy.text_fields import Fields
 from hansa.data.lazy.text_files import Records
 from hansa.errors import DataError, MissingExtra
@@ -103,12 +104,19 @@ class TextDataset(Dataset[dict[str, Any]]):
     Attributes:
         records: the records.
         targets: each record's class index or number; None for a causal language model.
+        persons: each record's person; empty if the caller has no use for them.
         tokenizer, chat_format, max_length: how a record becomes tokens, and the most that it may have.
         collate_fn: pads a list of samples to a batch.
     """
 
     def __init__(
-        self, records: Records, fields: Fields, tokenizer: Any, max_length: int, targets: Sequence[float] | None
+        self,
+        records: Records,
+        fields: Fields,
+        tokenizer: Any,
+        max_length: int,
+        targets: Sequence[float] | None,
+        persons: Sequence[str] = (),
     ) -> None:
         self.records = records
         self._fields = fields
@@ -116,6 +124,7 @@ class TextDataset(Dataset[dict[str, Any]]):
         self.tokenizer = tokenizer
         self.chat_format = ChatFormat(tokenizer)
         self.targets = targets
+        self.persons = persons
 
         # The padding token is the tokenizer's own, or else its end-of-sequence token, or else 0.
         pad_ids = (tokenizer.pad_token_id, tokenizer.eos_token_id, 0)
@@ -156,14 +165,19 @@ class TextDataset(Dataset[dict[str, Any]]):
             raise TooLongError(f"it has {len(ids):,} tokens")
         return ids, labels
 
+    def read_conversation(self, index: int) -> Conversation | None:
+        """Return a record's conversation; None for a plain text."""
+        example = self._fields.read_input(self.records[index])
+        return None if isinstance(example, str) else example
+
     def read_exchange(self, index: int) -> Exchange | None:
         """Return a chat's last answer with its prompt; None for a plain text, or a chat that :meth:`encode` refuses."""
-        example = self._fields.read_input(self.records[index])
-        if isinstance(example, str):
+        conversation = self.read_conversation(index)
+        if conversation is None:
             return None
 
         try:
             self.encode(index)
         except DataError:
             return None
-        return self.chat_format.split_last_answer(example)
+        return self.chat_format.split_last_answer(conversation)

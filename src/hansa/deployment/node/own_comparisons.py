@@ -84,7 +84,10 @@ class OwnComparisons:
         shape = self.runs.shape(run)
         if offer.bundle:
             return "the run's submitted code was approved for that run, and a node does not start it again"
-        if shape is not None and shape.is_lazy:
+
+        described = self.runs.described(run)
+        is_language_model = described is not None and described.summary.safeguards.trains_language_model
+        if shape is not None and shape.is_lazy and not is_language_model:
             return "the data is read lazily or by a program, and the comparison needs a table or arrays"
         if offer.data not in self.settings().data:
             return f"node.toml no longer binds the dataset {offer.data!r}"

@@ -28,6 +28,8 @@ from hansa.reporting.report import report
 
 MAX_WAIT: Final = 60.0
 """The seconds for which a fetch waits for the comparison. The node then continues without it."""
+_MAX_WAIT_FOR_TEXTS: Final = 600.0
+"""The same for a model of texts, which takes minutes to train and to answer."""
 _POLL_INTERVAL: Final = 0.2
 
 
@@ -50,10 +52,11 @@ def add_comparison(home: Path, run: str, folder: Path, notify: Callable[[str], N
         if comparison.can_start:
             comparison = _start(home, run, model)
         if comparison.state == "running":
+            seconds = _MAX_WAIT_FOR_TEXTS if _reads_texts(model) else MAX_WAIT
             notify(
-                f"Training a model on this site's rows alone, for comparison; waiting up to {MAX_WAIT:g} s (Ctrl-C skips)"
+                f"Training a model on this site's rows alone, for comparison; waiting up to {seconds:g} s (Ctrl-C skips)"
             )
-            comparison = _wait(home, run)
+            comparison = _wait(home, run, seconds)
     except HansaError as error:
         comparison = OwnComparison("failed", reason=str(error))
 
@@ -61,7 +64,7 @@ def add_comparison(home: Path, run: str, folder: Path, notify: Callable[[str], N
         return None
 
     try:
-        write_own_comparison(folder, comparison)
+        write_own_comparison(folder, comparison.without_quotes())
         write_atomically(folder / "report.html", report(folder).encode())
     except (HansaError, OSError) as error:
         notify(f"the comparison could not be added to the report: {error}")
@@ -96,6 +99,11 @@ def _find_model(folder: Path) -> Path | None:
     global_model = model_file.BEST if _has_refit(folder) else model_file.FILE
     candidates = (folder / personal_models.FETCHED, folder / global_model)
     return next(filter(Path.is_file, candidates), None)
+
+
+def _reads_texts(model: Path | None) -> bool:
+    signature = None if model is None else model_file.read_signature(model)
+    return signature is not None and signature.preparation.get("scheme") == "text"
 
 
 def _has_refit(folder: Path) -> bool:
@@ -146,9 +154,9 @@ def _hand_over(path: Path, owner: os.stat_result) -> None:
         os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
-def _wait(home: Path, run: str) -> OwnComparison:
+def _wait(home: Path, run: str, seconds: float) -> OwnComparison:
     comparison = OwnComparison("running")
-    deadline = time.monotonic() + MAX_WAIT
+    deadline = time.monotonic() + seconds
     with suppress(KeyboardInterrupt):
         while comparison.state == "running" and time.monotonic() < deadline:
             time.sleep(_POLL_INTERVAL)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,12 +15,15 @@ from hansa.artifacts.assessment_text import format_share, name_classes
 from hansa.artifacts.model_artifact import is_self_contained
 from hansa.config import registry
 from hansa.core.assessment import OwnComparison
-from hansa.core.capabilities import needs_sites
-from hansa.core.examples import LocalData
+from hansa.core.capabilities import get_learner_facts, needs_sites
+from hansa.core.examples import LocalData, Shard
 from hansa.core.learner import uses_dp_sgd
 from hansa.core.metric_names import get_split
+from hansa.core.params import Params
 from hansa.core.plurals import format_count
 from hansa.core.protocol import get_protocol_facts
+from hansa.core.rng import Key
+from hansa.core.services import Service
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.wire.worker_messages import MAX_ERROR_CHARS, CompareAlone, Setup
 from hansa.deployment.worker.data import binding, fingerprints, loading
@@ -32,6 +35,11 @@ from hansa.learners.evaluation.model_scores import predict_scores
 from hansa.learners.evaluation.paired import PairedScores, compare_pairs, score_pair
 from hansa.learners.training.local_models import remove_dp_sgd
 from hansa.plan import Plan
+
+COMPARE_CHATS: Final[Service[Callable[[Plan, Params, Shard, Key, bool], OwnComparison]]] = Service(
+    "hansa.deployment.worker.own_chats"
+)
+"""Makes the comparison of a language model."""
 
 _DATA_CHANGED: Final = (
     "the dataset or its settings have changed since the run, so the rows that it held out can no longer be told from those"
@@ -68,6 +76,11 @@ def _compare(request: CompareAlone) -> OwnComparison:
         return _decline("the run gives this site no complete model")
 
     shard, origin = loading.load_unchanged(entries)
+    key = derive_local_key(plan.seed, setup.rosters[setup.role].index(setup.party))
+    if get_learner_facts(plan.learner).generates_text:
+        compare_chats = COMPARE_CHATS.load()
+        return compare_chats(plan, federated, shard, key, request.is_personal)
+
     if isinstance(shard.train, LocalData):
         return _decline("the data is read lazily, and the comparison needs a table or arrays")
     if not shard.train.total or not shard.test.total:
@@ -77,7 +90,6 @@ def _compare(request: CompareAlone) -> OwnComparison:
     if predict_scores(learner, federated, shard.test) is None:
         return _decline("the model has no AUC or R², which need finite scores for one class or number in each row")
 
-    key = derive_local_key(plan.seed, setup.rosters[setup.role].index(setup.party))
     initial = init_like(learner, federated, shard.train, key.child("init"))
     if initial is None:
         return _decline("the learner cannot build a model of the run's shape from this site's rows")

@@ -75,7 +75,7 @@ from hansa.learners.torch.losses.named import (
 from hansa.learners.torch.losses.per_example import make_stateless
 from hansa.learners.torch.losses.sample_weights import require_per_example, with_sample_weights
 from hansa.learners.torch.losses.serialization import serialize_loss
-from hansa.learners.torch.metrics import Metric, resolve_metrics
+from hansa.learners.torch.metrics import Metric, name_for_tokens, resolve_metrics
 from hansa.learners.torch.model.buffers import describe_constant_buffers, find_running_statistics
 from hansa.learners.torch.model.dataflow import find_head, find_layers
 from hansa.learners.torch.model.device import resolve_device
@@ -188,7 +188,8 @@ class Torch(RecordsSettings):
         epochs: local epochs.
         steps: local steps, overriding ``epochs``.
         metrics: names from ``hansa list metrics``, or functions ``(output, target) -> number`` on the tensors of a party's
-            entire dataset; None for ``accuracy`` or ``mae``, depending on the loss.
+            entire dataset; None for ``accuracy`` or ``mae``, depending on the loss. A language model's ``accuracy`` is
+            reported as ``token_accuracy``.
         max_grad_norm: the maximum L2 norm of a step's gradient, including the algorithm's objective terms.
         buffers: ``"average"`` aggregates the running statistics. With ``"local"``, each party keeps its own across rounds
             and evaluates with them (SiloBN); :class:`~hansa.horizontal.personalization.fedbn.FedBN` keeps entire
@@ -263,8 +264,12 @@ class Torch(RecordsSettings):
         if self.dp_sgd is not None:
             loss = make_stateless(loss)
 
+        resolved_metrics = resolve_metrics(self.metrics, loss)
+        if self._generates_text:
+            resolved_metrics = tuple(replace(each, name=name_for_tokens(each.name)) for each in resolved_metrics)
+
         object.__setattr__(self, "resolved_loss", loss)
-        object.__setattr__(self, "resolved_metrics", resolve_metrics(self.metrics, loss))
+        object.__setattr__(self, "resolved_metrics", resolved_metrics)
 
     def _check_model_and_optimizer(self) -> None:
         if not (isinstance(self.model, str | nn.Module) or callable(self.model)):
@@ -361,6 +366,7 @@ class Torch(RecordsSettings):
             has_dp_sgd=self.dp_sgd is not None,
             can_share_noise=True,
             samples_by_index=True,
+            generates_text=self._generates_text,
         )
 
     def init(self, rng: Key, example: Examples) -> Params:
@@ -606,6 +612,9 @@ class Torch(RecordsSettings):
 
         An answer ends at one of ``stop_tokens``, or of the base's own. Without ``use_adapter``, the base answers alone.
         """
+        if not use_adapter and isinstance(self.model, LoRA) and self.model.exchange_base_weights:
+            params = params.replaced(init_lora(self.model, Key.root(0)).flat)  # training has changed the base too
+
         _, cached = self._load(params, ())
         return generate_answers(cached, prompts, limits, stop_tokens, use_adapter=use_adapter)
 
@@ -686,6 +695,10 @@ class Torch(RecordsSettings):
     @property
     def _spec(self) -> ModelSpec:
         return for_device(with_roles(self.model, self.roles), self.device)
+
+    @property
+    def _generates_text(self) -> bool:
+        return isinstance(self.model, LoRA) and not self.model.classes
 
     @property
     def _names_fast_engine(self) -> bool:

@@ -112,6 +112,11 @@ def resolve_metrics(metrics: tuple[MetricSpec, ...] | None, loss: Loss) -> tuple
     return tuple(chosen)
 
 
+def name_for_tokens(name: str) -> str:
+    """Return a metric's name for a language model, whose accuracy is that of the next token and not of a whole answer."""
+    return "token_accuracy" if name == "accuracy" else name
+
+
 def compute_dataset_metrics(
     metrics: Sequence[Metric], loss: Loss, output: torch.Tensor, target: torch.Tensor
 ) -> dict[str, float]:

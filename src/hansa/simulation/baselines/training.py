@@ -31,11 +31,13 @@ from hansa.artifacts.gains.party_scores import count_parties
 from hansa.artifacts.gains.stored import compare_models
 from hansa.core.assessment import Assessment, Comparison
 from hansa.core.capabilities import get_capabilities
+from hansa.core.chat_scores import ChatComparison
 from hansa.core.examples import Examples, LocalData, weights_of
 from hansa.core.learner import BatchLearner, uses_dp_sgd
 from hansa.core.params import Params
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.rng import Key
+from hansa.core.services import Service
 from hansa.core.site import uses_site
 from hansa.data import FederatedData
 from hansa.data.lazy.parties import LocalParties, pool_local
@@ -62,6 +64,9 @@ from hansa.simulation.baselines.trainers import (
 )
 from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation
+
+COMPARE_CHATS: Final[Service[Callable[..., ChatComparison | None]]] = Service("hansa.simulation.baselines.chats")
+"""Scores a language model and its baselines, given the arguments of that module's ``ChatBaselines``."""
 
 _AUC_ROUNDING: Final = 0.0005
 """A summary prints three decimals, so a smaller difference between two AUCs needs no explanation."""
@@ -96,10 +101,12 @@ class Baselines:
     Args:
         central: each baseline's metrics on the central test set, by the names that ``Run.baselines`` has.
         gains: the comparison on each party's own test rows.
+        chat_scores: what a language model on chats has in place of both.
     """
 
     central: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     gains: Gains | None = None
+    chat_scores: ChatComparison | None = None
 
 
 def train_baselines(
@@ -126,7 +133,7 @@ def train_baselines(
     compared, selection_notes = _select_parties(plan, data, limit)
 
     # Without test rows at the parties, local models are still needed for the central test set.
-    parties = compared or _spread_evenly(np.flatnonzero(data.sizes).tolist())
+    parties = compared or spread_evenly(np.flatnonzero(data.sizes).tolist())
     has_pooled = not is_read_by_programs(data)
     n_models = len(parties) + has_pooled
     local: dict[int, Trained] = {}
@@ -140,12 +147,12 @@ def train_baselines(
     if isinstance(plan.protocol, TrainsAlone):
         last_round = max(record.round for record in run.history)
         assert run.params is not None, "a completed run of such a protocol has a model"
-        trainer = ProtocolBaselines(plan, data, _get_test_set(data), run.params, last_round, simulate_alone)
+        trainer = ProtocolBaselines(plan, data, get_test_set(data), run.params, last_round, simulate_alone)
     else:
-        trainer = LearnerBaselines(plan, data, _get_test_set(data), initial, settings, show_progress)
+        trainer = LearnerBaselines(plan, data, get_test_set(data), initial, settings, show_progress)
 
     show_progress("training")
-    for index, trained in trainer.train_local(parties, tested_centrally=_spread_evenly(parties)):
+    for index, trained in trainer.train_local(parties, tested_centrally=spread_evenly(parties)):
         pair = score_beside_global(run, data, index, trained.params)
         if pair is not None:
             pairs.append(pair)
@@ -235,9 +242,9 @@ def _select_parties(plan: Plan, data: FederatedData, limit: int) -> tuple[list[i
     return sorted(selected), tuple(notes)
 
 
-def _spread_evenly(parties: Sequence[int]) -> list[int]:
-    """Return up to :data:`MAX_LOCAL_BASELINES` evenly spaced parties."""
-    positions = np.linspace(0, len(parties) - 1, min(MAX_LOCAL_BASELINES, len(parties)), dtype=np.int64)
+def spread_evenly(parties: Sequence[int], limit: int = MAX_LOCAL_BASELINES) -> list[int]:
+    """Return up to ``limit`` evenly spaced parties."""
+    positions = np.linspace(0, len(parties) - 1, min(limit, len(parties)), dtype=np.int64)
     return [parties[position] for position in positions.tolist()]
 
 
@@ -356,11 +363,12 @@ def check_baselines(data: FederatedData) -> None:
     Raises:
         ConfigError: it has none.
     """
-    if isinstance(data, LocalParties) and not is_read_by_programs(data) and not len(_get_test_set(data)):
+    if isinstance(data, LocalParties) and not is_read_by_programs(data) and not len(get_test_set(data)):
         raise ConfigError("[simulation] baselines need test data, but no site has any; remove baselines")
 
 
-def _get_test_set(data: FederatedData) -> Examples:
+def get_test_set(data: FederatedData) -> Examples:
+    """Return the central test set; for lazy data that has none, the parties' test sets together."""
     if isinstance(data, LocalParties) and not is_read_by_programs(data) and not len(data.central_test):
         return pool_local([data.shard(index).test for index in range(len(data))], train=False)
     return data.central_test

@@ -18,7 +18,7 @@ from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.growing_tensor import GrowingTensor
 from hansa.learners.torch.lazy.forward import ModelCaller
 from hansa.learners.torch.loop.batches import open_batches
-from hansa.learners.torch.metrics import Metric
+from hansa.learners.torch.metrics import Metric, name_for_tokens
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.loading import name_of
 from hansa.learners.torch.model.module import CachedModule, array_of
@@ -54,7 +54,10 @@ def evaluate_batches(
                 f" {name_of(caller.module)} and its batches do not give; set loss for the task, or metrics=()"
             )
 
-    return running.compute() | {"examples": float(examples)}
+    results = running.compute()
+    if caller.is_causal:
+        results = {name_for_tokens(name): value for name, value in results.items()}
+    return results | {"examples": float(examples)}
 
 
 @forking_by_default()  # a user also predicts outside any run

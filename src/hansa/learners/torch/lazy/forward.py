@@ -85,6 +85,11 @@ class ModelCaller:
         self._input_dtype: torch.dtype | None = None
         self._is_checked = False
 
+    @property
+    def is_causal(self) -> bool:
+        """Whether the batches so far have shown that the model's own loss is that of the next token."""
+        return bool(self._is_causal)
+
     def prepare(self, raw: Any) -> Batch:
         """Split a loader's batch into arguments and targets, with floating-point tensors in the model's dtype.
 
