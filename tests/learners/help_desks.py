@@ -135,6 +135,7 @@ def compute_squad_f1(answer, reference):
 
 def speed_up_baselines(learner):
     """Stand in for the starter's settings without DP, which suit a pretrained base."""
+    assert learner.dp_sgd is not None
     return replace(learner, dp_sgd=None, optimizer=hs.AdamW(0.02))
 
 

@@ -183,11 +183,10 @@ def _remove_dp(plan: Plan) -> Plan:
     if not plan.dp_unit:
         return plan
 
-    learner = plan.get_original("learner")
     return replace(
         plan,
         privacy=None,
-        learner=without_dp(cast(Torch, learner)) if uses_dp_sgd(plan.learner) else learner,
+        learner=without_dp(cast(Torch, plan.learner)) if uses_dp_sgd(plan.learner) else plan.learner,
         protocol=plan.get_original("protocol").within(None),
         aggregation=plan.get_original("aggregation"),
     )
