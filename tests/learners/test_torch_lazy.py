@@ -132,7 +132,7 @@ def test_a_causal_language_model_on_dict_batches_equals_a_plain_loop():
         logits = torch.cat([module(**batch).logits[:, :-1].flatten(0, 1) for batch in batches])
     labels = torch.cat([batch["labels"][:, 1:].flatten() for batch in batches])
     accuracy = (logits.argmax(1) == labels)[labels >= 0].float().mean()
-    expected = {"loss": float(F.cross_entropy(logits, labels)), "accuracy": float(accuracy), "examples": 9}
+    expected = {"loss": float(F.cross_entropy(logits, labels)), "token_accuracy": float(accuracy), "examples": 9}
     assert learner.evaluate(params, data) == pytest.approx(expected, rel=1e-5)
     sgd = torch.optim.SGD(module.train().parameters(), 0.05)
     for batch in batches:
