@@ -87,6 +87,7 @@ SOURCE_BOUNDARIES = {
     "data/sources.py",
     "deployment/machine/granting.py",
     "simulation/joint_prediction.py",
+    "starter/chat_plan.py",
     "starter/data_table.py",
     "starter/script_plan.py",
     "starter/guesses.py",

@@ -59,6 +59,7 @@ PARTS: Final = (
             "hansa.deployment.worker.own_chats",
             "hansa.learners.training.round_spec",
             "hansa.simulation.baselines.chats",
+            "hansa.starter.chat_plan",
             "hansa.simulation.workers.torch_fork_check",
         ),
     ),

@@ -248,7 +248,7 @@ def to_toml(table: Mapping[str, Any]) -> str:
 
 
 def _format_assignments(table: Mapping[str, Any]) -> str:
-    return "".join(f"{_format_key(key)} = {inline(value)}\n" for key, value in table.items())
+    return "".join(f"{format_key(key)} = {inline(value)}\n" for key, value in table.items())
 
 
 def _needs_header(value: Any) -> bool:
@@ -266,7 +266,7 @@ def inline(value: Any) -> str:
     if isinstance(value, Mapping):
         if not value:
             return "{}"
-        entries = [f"{_format_key(key)} = {inline(item)}" for key, item in value.items()]
+        entries = [f"{format_key(key)} = {inline(item)}" for key, item in value.items()]
         return "{ " + ", ".join(entries) + " }"
 
     if isinstance(value, list | tuple):
@@ -286,5 +286,6 @@ def _quote(text: str) -> str:
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
-def _format_key(key: str) -> str:
+def format_key(key: str) -> str:
+    """Return a key, in quotation marks if TOML needs them."""
     return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else _quote(key)

@@ -508,6 +508,8 @@ def _draft(
     sites = len(located.sources)
     shared = [column.name for column in columns.values() if len(column.parts) >= sites]
     for name in target_names:
+        if not name and any(column.endswith((".0.role", ".0.from")) for column in shared):
+            raise DataError("the files hold chats; to fine-tune a language model on them, name it with --base")
         if not name:
             raise DataError(f"name the column to predict with --target; columns: {join_names(shared)}")
         if fold(name) not in map(fold, shared):

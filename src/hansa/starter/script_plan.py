@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from hansa.config.bundles.folder import IGNORE_FILE, collect_bundle
 from hansa.config.file_patterns import match_paths
 from hansa.config.source_strings import Source
-from hansa.config.toml import inline
+from hansa.config.toml import format_key, inline
 from hansa.errors import ConfigError
 from hansa.starter.data_table import name_sites, relate_path
 from hansa.starter.names import name_after
@@ -315,7 +315,7 @@ def _format_sites(site_paths: Sequence[Path], plan_folder: Path) -> str:
     lines = []
     for name, path in paths_by_site.items():
         options = {"path": relate_path(str(path), plan_folder)}
-        lines.append(f"sites.{name} = {inline(options)}")
+        lines.append(f"sites.{format_key(name)} = {inline(options)}")
     return "\n".join(lines)
 
 

@@ -65,8 +65,16 @@ def test_only_the_assistants_tokens_are_labelled(load, tokenizer, template):
     once = [-100] * 5 + [8, 1]
     assert collate(load("a.jsonl", [{"messages": turns * 2}]))["labels"] == [once * 2]
     assert collate(load("b.jsonl", [{"instruction": "hi", "input": "", "output": "bye"}]))["labels"] == [once]
-    long = load("c.jsonl", [{"prompt": "hi " * 50, "completion": "bye"}], max_length=7)
-    assert collate(long)["labels"] == [once]
+
+
+def test_long_example_is_left_out_and_counted(load):
+    records = [{"prompt": "hi " * count, "completion": "bye"} for count in (50, 1, 60)]
+
+    assert len(load("a.jsonl", records).train) == 3
+    with pytest.warns(UserWarning, match="2 of 3 examples are longer than max_length, 7 tokens.*line 1"):
+        assert collate(load("a.jsonl", records, max_length=7))["labels"] == [[-100] * 5 + [8, 1]]
+    with pytest.raises(DataError, match="3 of 3 examples are longer than max_length"):
+        load("a.jsonl", records, max_length=6)
 
 
 def test_labels_agree_across_parties(load):

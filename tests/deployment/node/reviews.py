@@ -13,6 +13,11 @@ FEDAVG = '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 3\nquorum = 1.0\n[le
 MEAN = '[[aggregation]]\nname = "mean"\n'
 SECURE = '[[aggregation]]\nname = "clip"\nclip_norm = 10.0\n[[aggregation]]\nname = "secure_sum"\n'
 ANALYSIS = '[protocol]\nname = "analysis"\nquery = { name = "statistics", columns = ["age"] }\n'
+AS_CLIENT = {
+    "roles": {"server": ("server",), "client": ("north",)},
+    "hosts": {"server": "hub", "north": "north"},
+    "others": {"client": 2},
+}
 DISCLOSURE = Disclosure("server", "client", "Contribution", "one party's model update", 1, sender_roles=("client",))
 STATEMENT = Statement("FedAvg", "", (DISCLOSURE,), (), "no noise hides a party", (), {})
 NO_RISKS = RiskFacts("", has_open_sums=False, shows_small_counts=False, related_version="")

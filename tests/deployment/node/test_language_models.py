@@ -15,8 +15,8 @@ from hansa.deployment.guard.policy import Policy, RunRequest, list_obstacles
 from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.deployment.node.refusals.proposal import propose_edit
 from hansa.deployment.worker.description import describe
+from tests.deployment.node.reviews import AS_CLIENT
 from tests.deployment.node.reviews import parse as parse_plan
-from tests.deployment.node.test_refusals import AS_CLIENT
 
 SETTING = "allow_nonprivate_language_models"
 FEDAVG = 'protocol = { name = "fedavg", rounds = 2, cohort = 3, quorum = 1.0 }\n'

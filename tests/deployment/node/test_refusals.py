@@ -16,17 +16,13 @@ from tests.deployment.node.reviews import MEAN
 
 PLAN = '[protocol]\nname = "fedavg"\nrounds = 30\ncohort = 3\nquorum = 1.0\n[learner]\nname = "softmax"\n'
 HISTOGRAMS = '[protocol]\nname = "boosting"\npropose_trees = false\n[learner]\nname = "boosted_trees"\n'
-DATA = '[data.hearts]\nsource = "csv:h.csv"  # kept\n[data.lungs]\nsource = "csv:l.csv"\n'
+DATA = '[data.hearts]\nsource = "csv:h.csv"  # kept\n[data.lungs]\nsource = "csv:l.csv"\n'from tests.deployment.node.reviews import AS_CLIENT
+
 POLICY = '[policy]\nprotocols = ["fedavg", "analysis"]\nlearners = ["softmax"]\n'
 ADA = 'submitters = ["ada"]\ndata = ["hearts"]\n'
 BOB = 'submitters = ["bob"]\ndata = ["hearts"]\n'
 ALL = 'submitters = ["*"]\ndata = ["hearts", "lungs"]\n'
 RULE = "[[policy.rules]]\n"
-AS_CLIENT = {
-    "roles": {"server": ("server",), "client": ("north",)},
-    "hosts": {"server": "hub", "north": "north"},
-    "others": {"client": 2},
-}
 
 
 def propose(folder, policy, *, submitter="ada", data="hearts", code=(), text=PLAN, placement=AS_CLIENT):

@@ -16,6 +16,7 @@ import typer
 from hansa.cli.home import Home, hint, home_of, same_home
 from hansa.cli.local.init_project import PLAN_NAME, list_templates, read_project
 from hansa.cli.output import Json, Quiet, emit, show, show_step, wrap_to_terminal, write
+from hansa.config.extras import Need, require
 from hansa.config.source_strings import find_scheme
 from hansa.core.table.spelling import fold
 from hansa.errors import ConfigError
@@ -95,7 +96,14 @@ def init(
             metavar="PLAN", help="The plan file to create. With --data, --script or --template, it may be a folder."
         ),
     ] = Path(PLAN_NAME),
-    private: Annotated[bool, typer.Option("--private", help="Write a plan with differential privacy.")] = False,
+    private: Annotated[
+        bool | None,
+        typer.Option(
+            "--private/--no-private",
+            show_default=False,
+            help="Write a plan with or without differential privacy. By default, only a language model has it.",
+        ),
+    ] = None,
     json: Json = False,
     *,
     template: Annotated[
@@ -106,13 +114,20 @@ def init(
         Path | None,
         typer.Option("--script", metavar="FILE", help="Write a plan for your own training script, such as train.py."),
     ] = None,
+    base: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME", help="Fine-tune this language model, a name on the Hugging Face Hub or a folder, on --data."
+        ),
+    ] = None,
     data: Annotated[
         list[str] | None,
         typer.Option(
             "--data",
             metavar="TABLES",
             help="The sites' tables ('sites/*.csv') or image folders ('sites/*'). You can also give just one of them,"
-            " or the name of a dataset that the sites have published. With --script, each site's file or folder.",
+            " or the name of a dataset that the sites have published. With --script, each site's file or folder."
+            " With --base, each site's file of chats.",
         ),
     ] = None,
     target: Annotated[
@@ -149,6 +164,9 @@ def init(
     With --script, the plan runs your script at each site and averages the models with secure aggregation. With
     --private, the script trains with DP-SGD. The command never changes the script, but shows any lines that it lacks.
 
+    With --base, the plan fine-tunes that language model on the sites' chats with LoRA and secure aggregation. A language
+    model can repeat what it was trained on, so the sites train with DP-SGD for each person, unless you pass --no-private.
+
     For images and free text, the command downloads a pretrained network, and the plan trains a linear model on that
     network's features.
 
@@ -159,6 +177,15 @@ def init(
     """
     tables = data or []
     targets = target or []
+    if base is not None:
+        if script is not None or template is not None or target or text or model:
+            raise ConfigError(
+                "a language model learns the chats' answers; with --base, pass only --data and --no-private"
+            )
+        _init_for_chats(base, [file, *(expanded or [])], tables, private=private is not False, json=json, quiet=quiet)
+        return
+
+    private = bool(private)
     if script is not None:
         if template is not None or target or text or model:
             raise ConfigError("a script has its own model and target; with --script, pass only --data and --private")
@@ -262,6 +289,43 @@ def _init_for_script(script: Path, arguments: list[Path], data: list[str], *, pr
         return
 
     show(f"Wrote {file}: FedAvg with secure aggregation, {'with' if private else 'without'} differential privacy")
+    show_step(f"Next: hansa simulate {file}")
+
+
+def _init_for_chats(
+    base: str, arguments: list[Path], data: list[str], *, private: bool, json: bool, quiet: bool
+) -> None:
+    """Write the plan for a language model. ``arguments`` are as for :func:`_init_for_script`."""
+    if not data:
+        raise ConfigError("name the sites' chats, as in: hansa init --data 'chats/*.jsonl' --base NAME")
+
+    file, data = _separate_arguments(arguments, data)
+    if file.suffix.lower() != ".toml":
+        file = file / PLAN_NAME
+    if file.exists():
+        raise ConfigError(f"{file} already exists; choose another file name")
+
+    require("hansa init --base", [Need("lora")])
+    from hansa.starter.chats import DRAFT_FOR_CHATS
+
+    draft_for_chats = DRAFT_FOR_CHATS.load()
+    draft = draft_for_chats(data, base, file, private=private, on_step=(lambda _: None) if quiet else hint)
+    _create_folder(file.parent)
+    write(file, draft.text)
+
+    guesses = [guess.summarize(data) for guess in draft.guesses]
+    if json:
+        emit({"plan": str(file), "files": [str(file)], "guesses": guesses})
+        return
+
+    show_step("\n".join(draft.summary))
+    for guess in guesses:
+        show(guess)
+    show(f"Wrote {file}: LoRA with secure aggregation, {'with' if private else 'without'} differential privacy")
+    if not private:
+        show_step(
+            "The model can repeat a record word for word, so a new node refuses the plan until its owner admits it."
+        )
     show_step(f"Next: hansa simulate {file}")
 
 

@@ -12,8 +12,8 @@ from hansa.core.params import Params
 from hansa.core.plurals import format_count
 from hansa.core.rng import Key
 from hansa.deployment.worker.own_comparison import COMPARE_CHATS
-from hansa.learners.adapter_settings import without_dp
 from hansa.learners.alone import train_alone
+from hansa.learners.torch.adapter_settings import without_dp
 from hansa.learners.torch.chat_scoring import ChatModel, compare_scores, list_chats, sample_chats, score_answers
 from hansa.learners.torch.learner import Torch
 from hansa.learners.torch.memorization import measure_memorization

@@ -25,7 +25,7 @@ from hansa.core.plurals import format_count
 from hansa.data import FederatedData
 from hansa.data.neighbours import list_public_sizes
 from hansa.errors import ConfigError, RunError
-from hansa.learners.adapter_settings import estimate_people_needed, without_dp
+from hansa.learners.torch.adapter_settings import estimate_people_needed, without_dp
 from hansa.learners.torch.chat_scoring import (
     ChatModel,
     ChatSample,

@@ -12,16 +12,18 @@ Finetuning of Quantized LLMs", NeurIPS 2023 (2305.14314).
 from __future__ import annotations
 
 import re
+import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from importlib.util import find_spec
-from typing import Any, Literal, final
+from typing import Any, Final, Literal, final
 
 import torch
 
 from hansa.config import registry, validation
 from hansa.config.settings import coerce_fields
+from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, MissingExtra
 from hansa.learners.torch.model.adapted import (
@@ -35,6 +37,8 @@ from hansa.learners.torch.model.adapted import (
 )
 from hansa.learners.torch.model.hf_checkpoint import Checkpoint, first_line, get_pad_token_id
 from hansa.learners.torch.model.hub_kernels import disable_hub_kernels
+
+_SAMPLED_MATRICES: Final = 25
 
 
 @final
@@ -268,6 +272,25 @@ class LoRA:
     def compute_digest(self) -> str:
         """Return the value for ``digest``, from the base's weight files."""
         return Checkpoint(self.base).digest_weights(download=True).hex()
+
+    def measure_weight_scale(self) -> float:
+        """Return the typical root mean square of the weights in the base's layers, from a sample of its matrices.
+
+        Raises:
+            ConfigError: the base has no weights.
+        """
+        source = Checkpoint(self.base)
+        shapes = source.list_tensors(download=True)
+
+        # A layer's name has its number. That leaves out the embeddings, which are scaled otherwise.
+        names = sorted(name for name, shape in shapes.items() if len(shape) == 2 and re.search(r"\.\d+\.", name))
+        sample = [names[index] for index in Key.root(0).permutation(len(names))[:_SAMPLED_MATRICES]]
+        matrices = [matrix for name in sample for matrix in source.read_tensors([name]).values()]
+
+        scales = [float(matrix.float().square().mean().sqrt()) for matrix in matrices if matrix.itemsize > 1]
+        if not scales:
+            raise ConfigError(f"{self.base!r} has no unquantized weights; name the original model")
+        return statistics.median(scales)
 
     def kind(self) -> str:
         """Return the base's architecture, such as ``"distilbert"``, from its ``config.json`` alone.
