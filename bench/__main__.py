@@ -37,6 +37,7 @@ from bench.jobs import scale, trees
 from bench.jobs import vertical as vertical_jobs
 from bench.learners import (
     boosting,
+    chats,
     convolutions,
     dp_sgd,
     epoch_memory,
@@ -124,6 +125,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "learners/decoding": image_folder.measure_decoding,
     "learners/jax": jax_training.measure,
     "learners/hugging_face": hugging_face.measure,
+    "learners/chats": chats.measure,
     "learners/own_loop": own_loop.measure,
     "learners/private": dp_sgd.measure,
     "learners/boosting": boosting.measure_plaintext,

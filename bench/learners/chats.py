@@ -41,16 +41,17 @@ def _prepare_hansa(data: Any, *, is_private: bool) -> Callable[[], object]:
     import hansa as hs
     from hansa.core.learner import LocalWork
     from hansa.core.rng import Key
+    from hansa.privacy.dp_sgd import DPSGDConfig
 
     learner = hs.learners.Torch(
         model=hs.learners.LoRA(base=f"hf:{BASE}", target_modules=("all-linear",)),
         optimizer=hs.AdamW(0.001),
         batch_size=len(data) if is_private else _MICROBATCH,
-        dp_sgd=hs.privacy.DPSGDConfig(noise_multiplier=1.0) if is_private else None,
+        dp_sgd=DPSGDConfig(noise_multiplier=1.0) if is_private else None,
         device="cpu",
     )
     params = learner.init(Key.root(0), data)
-    return lambda: learner.fit(params, data, LocalWork(), Key.from_secret(bytes(32)))
+    return lambda: learner.fit(params, data, LocalWork(), Key.of_secret(bytes(32)))
 
 
 def _prepare_peer(data: Any, *, is_private: bool) -> Callable[[], object]:

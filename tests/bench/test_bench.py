@@ -33,7 +33,7 @@ INSTALLED = [
     # The failover, Ray and console setups are covered by their own packages' tests.
     if not name.startswith(("peers/", "quality/", "deployment/failover", "simulation/ray", "console/round"))
     and not name.startswith("jobs/")  # test_jobs.py has their smoke tests
-    and name not in ("learners/hugging_face", "data/embedding")  # they download a model
+    and name not in ("learners/hugging_face", "learners/chats", "data/embedding")  # they download a model
     and name != "gpu/rounds"  # it installs pfl; test_gpu.py runs its other contenders
     and name != "deployment/profile"  # it needs perf, and permission to sample the kernel
     and not name.startswith("analytics/stroke")  # the study has no quick size

@@ -1,29 +1,72 @@
-"""New nodes whose owners offer bare JSONL files train the adapter of the tutorial's simulation."""
+"""Nodes whose owners offer bare JSONL files run the starter's plan for chats."""
+
+import re
+from dataclasses import replace
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
 
-from docs.tools.replay.reader import open_page
-from tests.docs.pages import DOCS
-from tests.docs.tutorials import follow_to_the_end, skip_without_base_model
+import hansa as hs
+from hansa.cli.local.init import init
+from hansa.config.checkpoints import locate
+from hansa.data.site.binding import Binding
+from hansa.deployment.wire import api
+from hansa.plan.plan import pin_checkpoints
+from tests.deployment.federation import ANYTHING, DATA, drive
+from tests.deployment.table_sites import start_sites
+from tests.learners.help_desks import TEAMS, write_desks
 
 pytestmark = pytest.mark.slow
 
 
-def read_learned_values(folder):
-    """Return an adapter's B matrices as one vector. They start at 0, whereas A starts at the same values in any run."""
-    tensors = load_file(folder / "adapter_model.safetensors")
-    return np.concatenate([tensor.ravel() for name, tensor in sorted(tensors.items()) if "lora_B" in name])
+def draft(folder, *, private):
+    write_desks(folder)
+    path = folder / "plan.toml"
+    init(path, private, base=str(folder / "base"), data=[str(folder / "*.jsonl")])
+    path.write_text(re.sub(r"(?m)^rounds = \d+", "rounds = 2", path.read_text()))
+    return path
+
+
+def run_on_nodes(folder, plan):
+    """Return the run's view, and its model if it has one. North's owner names the person, as hansa node --data does."""
+    plan = pin_checkpoints(plan).for_parties(len(TEAMS))
+    bindings = {site: Binding(f"jsonl:{folder / site}.jsonl") for site in TEAMS}
+    bindings["north"] = Binding(bindings["north"].source, person="customer", options={"ids": ["customer"]})
+
+    async def scenario():
+        async with start_sites(folder, bindings, policy=replace(ANYTHING, allowed_models=("hf:*", "sha256:*"))) as fed:
+            files = {digest: locate("", digest) for digest in plan.checkpoints.values()}
+            run = (await fed.caller.submit(api.Submit(plan.to_toml(), data=DATA), files)).run
+            view = await fed.end(run)
+            return view, fed.model(run) if view.status == "completed" else None
+
+    return drive(scenario(), patience=300)
 
 
 def test_nodes_train_the_simulated_adapter(tmp_path):
-    skip_without_base_model()
+    plan = replace(hs.Plan.load(draft(tmp_path, private=False)), seed=0)
+    simulated = hs.simulate(plan, progress=False, baselines=False).params.flat
 
-    with open_page(DOCS / "train/language-models.md", tmp_path) as reader:
-        follow_to_the_end(reader)
+    view, model = run_on_nodes(tmp_path, plan)
 
     # Adam magnifies the rounding of gradients that are close to zero, so single values may differ by a whole step.
-    simulated = read_learned_values(reader.folder / "adapter")
-    on_nodes = read_learned_values(reader.folder / "fetched-adapter")
-    assert np.linalg.norm(on_nodes - simulated) < 0.01 * np.linalg.norm(simulated)
+    assert view.status == "completed", view.cause
+    assert np.linalg.norm(model.flat - simulated) < 0.01 * np.linalg.norm(simulated)
+
+
+@pytest.mark.essential
+def test_private_plan_adds_noise_at_the_nodes(tmp_path):
+    view, model = run_on_nodes(tmp_path, hs.Plan.load(draft(tmp_path, private=None)))
+
+    assert view.status == "completed", view.cause
+    assert np.count_nonzero(model.flat) > 0.99 * model.flat.size
+
+
+def test_plan_cannot_count_the_values_of_any_field(tmp_path):
+    path = draft(tmp_path, private=None)
+    path.write_text(path.read_text().replace("person=customer", "person=diagnosis"))
+
+    view, _ = run_on_nodes(tmp_path, hs.Plan.load(path))
+
+    assert view.status == "failed"
+    assert "person=diagnosis would not take effect" in view.cause

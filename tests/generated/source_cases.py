@@ -75,6 +75,7 @@ VALUES = {
         "prompt": "title",
         "response": "text",
         "messages": "chat",
+        "person": "user_id",
         "classes": "dog,cat",
         "codebook": {"label": {"categories": ["dog", "cat"]}},
     },

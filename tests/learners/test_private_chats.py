@@ -11,11 +11,15 @@ import torch
 import hansa as hs
 from hansa.cli.local.init import init
 from hansa.data.lazy.indexed_pairs import IndexedPairs
+from hansa.data.lazy.private_split import split_by_person
 from hansa.data.lazy.text_persons import guess_person_field
+from hansa.data.site.binding import Binding
+from hansa.data.site.request import DataRequest
+from hansa.deployment.worker.data import loading
 from hansa.errors import DataError
 from hansa.learners.torch.engines import dp_sgd
 from hansa.learners.torch.engines.per_sample_gradients import LOOP
-from hansa.privacy.dp_sgd import PrivateSteps
+from hansa.privacy.dp_sgd import DPSGDConfig, PrivateSteps
 from tests.learners import help_desks
 
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
@@ -73,9 +77,9 @@ def test_clipped_sum_equals_that_of_opacus(desks, tmp_path, monkeypatch, checkpo
     clip_batch = dp_sgd.clip_batch
     monkeypatch.setattr(dp_sgd, "clip_batch", lambda method, *rest: methods.append(method) or clip_batch(method, *rest))
     monkeypatch.setattr(PrivateSteps, "mean", lambda _, total, *__: sums.append(total.copy()) or total)
-    private = replace(learner, dp_sgd=hs.privacy.DPSGDConfig(noise_multiplier=1.0, max_grad_norm=2.0))
+    private = replace(learner, dp_sgd=DPSGDConfig(noise_multiplier=1.0, max_grad_norm=2.0))
     plan = hs.Plan(hs.FedAvg(rounds=1), private)
-    hs.simulate(plan, parties, inputs={"model": first.params}, progress=False)
+    hs.simulate(plan, parties, inputs={"model": first}, progress=False)
 
     expected = compute_with_opacus(desks, first.save_pretrained(tmp_path / "adapter"), data.train.open(), 2.0)
     flat = np.concatenate([expected[name].numpy().ravel() for name in first.params.layout.names])
@@ -162,30 +166,33 @@ def test_person_stays_on_one_side_and_gives_a_step_one_chat(desks, tmp_path):
     data = hs.data.load(f"text:{tmp_path / 'chats.jsonl'}?person=meta.user", tokenizer=str(desks / "base"))
     parties = hs.data.from_parties({"north": data})
 
-    for split in (parties, hs.data.split_for_unit(parties, "example")):
+    for split in (parties, split_by_person(parties, b"")):
         shard = split.shard(0)
         training, held_out = ({row // 3 for row in side.open().indices} for side in (shard.train, shard.test))
         assert held_out
         assert not training & held_out
 
-    steps = PrivateSteps(hs.privacy.DPSGDConfig(1.0), shard.train.public_size, 100, 1).for_data(shard.train)
+    steps = PrivateSteps(DPSGDConfig(1.0), shard.train.public_size, 100, 1).for_data(shard.train)
     rows = np.array(shard.train.open().indices)[steps.batch(bytes(32), 0)]
     assert sorted(rows // 3) == sorted(training)
 
 
-def test_under_dp_no_record_and_no_length_decides_the_outcome(desks, tmp_path):
-    plan = help_desks.write_plan(desks, is_private=True, rounds=1).read_text()
+def test_under_dp_no_record_and_no_length_decides_what_a_node_does(desks, tmp_path):
     damaged = [*help_desks.make_records("west"), {"customer": "x", "messages": "none"}]
     help_desks.write_records(tmp_path / "west.jsonl", damaged)
-    plan = plan.replace(f"{desks}/west.jsonl", f"{tmp_path}/west.jsonl").replace("person=", "max_length=3&person=")
-    (tmp_path / "plan.toml").write_text(plan)
 
-    with pytest.warns(UserWarning, match="left out") as caught:
-        run = hs.simulate(hs.Plan.load(tmp_path / "plan.toml"), progress=False)
+    def load_at_node(max_length):
+        options = {"tokenizer": str(desks / "base"), "max_length": max_length}
+        binding = Binding(f"text:{tmp_path / 'west.jsonl'}", person="customer", options=options)
+        with pytest.warns(UserWarning, match="left out") as caught:
+            shard = loading.load(binding, True, DataRequest(dp_unit="example"))
+        assert "1 of 61 records" in str(caught[0].message)
+        return shard.train
 
-    assert run.status == "completed"
-    assert np.abs(run.params.flat).min() > 0, "every site has added its noise"
-    assert any("1 of 61 records" in str(warning.message) for warning in caught)
+    whole, too_long = load_at_node(64), load_at_node(3)
+
+    assert (len(too_long), too_long.public_size) == (len(whole), whole.public_size)
+    assert {label for sample in too_long.open() for label in sample["labels"]} == {-100}
 
 
 def test_padding_of_a_text_depends_on_no_other(desks, tmp_path):

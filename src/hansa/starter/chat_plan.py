@@ -63,6 +63,7 @@ source = {source}
 
 [simulation]
 baselines = true                  # also train a site alone{without_dp}, which takes longer
+baseline_parties = 1
 """
 _PRIVACY: Final = """
 [privacy]

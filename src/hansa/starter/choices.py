@@ -18,18 +18,15 @@ from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
 from hansa.data.conversion import find_case_collision
+from hansa.data.key_names import CONTACT, KEY, PERSON_KEY, is_named
 from hansa.data.readers.categorical_columns import FEW_CATEGORIES
 from hansa.data.readers.column_types import is_numeric_text
 from hansa.data.readers.detection.identifiers import (
-    CONTACT,
-    KEY,
-    PERSON_KEY,
     are_unique,
     find_personal_columns,
     find_repeated_keys,
     find_site_columns,
     is_integer_key,
-    is_named,
 )
 from hansa.data.readers.value_format import ValueFormat
 from hansa.data.signature.vocabularies import list_unknown, make_vocabulary

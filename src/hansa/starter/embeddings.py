@@ -9,7 +9,7 @@ from hansa._installation import join_command
 from hansa.core.backbone import DEFAULT_IMAGE_BACKBONE, ENGLISH_BACKBONE, MULTILINGUAL_BACKBONE
 from hansa.core.table.column import Column
 from hansa.data.images.listing import IMAGE_SUFFIXES
-from hansa.data.readers.detection.identifiers import CONTACT, KEY, PERSON_KEY, is_named
+from hansa.data.key_names import CONTACT, KEY, PERSON_KEY, is_named
 from hansa.errors import DataError
 from hansa.starter.choices import Choice
 from hansa.starter.codes import has_too_many_levels

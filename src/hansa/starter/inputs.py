@@ -12,9 +12,9 @@ from hansa.config.registry import PRETRAINED
 from hansa.core.study.definitions import MAX_NAME_CHARS
 from hansa.core.study.study import MAX_OPTIONAL_COLUMNS, MAX_VARIABLES
 from hansa.core.table.spelling import fold
+from hansa.data.key_names import KEY, PERSON_KEY, is_named
 from hansa.data.option_values import parse_list
 from hansa.data.readers.categorical_columns import FEW_CATEGORIES, MAX_CATEGORIES
-from hansa.data.readers.detection.identifiers import KEY, PERSON_KEY, is_named
 from hansa.data.readers.formats.class_folders import PATH
 from hansa.errors import DataError, join_names, nearest
 from hansa.starter.choices import IDENTIFIER, Choice, choose_use, find_person_keys

@@ -15,7 +15,7 @@ import numpy as np
 
 from hansa.core.expressions import select_column
 from hansa.core.tensor import Array
-from hansa.data.readers.detection.identifiers import is_named
+from hansa.data.key_names import is_named
 from hansa.starter.site_columns import SiteColumn
 
 PART_RANGES: Final = {"hour": (0, 23), "weekday": (1, 7), "month": (1, 12)}

@@ -140,7 +140,7 @@ def encode_with_trl(tokenizer, record):
 def loses_something(text, record):
     written = json.dumps(record)
     parts = ("Be brief", "Where is parcel", "On Monday", "Look it up", "Find it", "depot")
-    lacks_call = "tool_calls" in written and text.count("track") < 2
+    lacks_call = "tool_calls" in written and text.count("parcel") < 2
     return lacks_call or any(part in written and part not in text for part in parts)
 
 

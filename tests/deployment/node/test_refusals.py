@@ -12,12 +12,11 @@ from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.deployment.node.refusals.proposal import propose_edit
 from hansa.deployment.worker.description import describe
 from hansa.errors import ConfigError
-from tests.deployment.node.reviews import MEAN
+from tests.deployment.node.reviews import AS_CLIENT, MEAN
 
 PLAN = '[protocol]\nname = "fedavg"\nrounds = 30\ncohort = 3\nquorum = 1.0\n[learner]\nname = "softmax"\n'
 HISTOGRAMS = '[protocol]\nname = "boosting"\npropose_trees = false\n[learner]\nname = "boosted_trees"\n'
-DATA = '[data.hearts]\nsource = "csv:h.csv"  # kept\n[data.lungs]\nsource = "csv:l.csv"\n'from tests.deployment.node.reviews import AS_CLIENT
-
+DATA = '[data.hearts]\nsource = "csv:h.csv"  # kept\n[data.lungs]\nsource = "csv:l.csv"\n'
 POLICY = '[policy]\nprotocols = ["fedavg", "analysis"]\nlearners = ["softmax"]\n'
 ADA = 'submitters = ["ada"]\ndata = ["hearts"]\n'
 BOB = 'submitters = ["bob"]\ndata = ["hearts"]\n'

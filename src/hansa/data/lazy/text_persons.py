@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Any, Final
 
+from hansa.data.key_names import PERSON_KEY, is_named
 from hansa.data.lazy.text_files import Records
-from hansa.data.readers.detection.identifiers import PERSON_KEY, is_named
 from hansa.data.readers.persons import normalize_identifier
 from hansa.data.readers.value_format import MISSING
 

@@ -18,7 +18,7 @@ from hansa.core.plurals import format_count
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.federated import FederatedData, Packed
-from hansa.data.readers.detection.identifiers import PERSON_KEY, is_named
+from hansa.data.key_names import PERSON_KEY, is_named
 from hansa.data.readers.detection.key_evidence import are_long_codes
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.data.readers.persons import normalize_identifier

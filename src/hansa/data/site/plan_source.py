@@ -16,6 +16,7 @@ from hansa.config.checkpoints.names import format_pinned, is_pinned, split_diges
 from hansa.config.source_options import RECIPES, USES, Use, format_value, get_use, is_explicit_path
 from hansa.core.table.spelling import fold
 from hansa.data import codebook
+from hansa.data.key_names import PERSON_KEY, is_named
 from hansa.data.raw import Address
 from hansa.errors import DataError
 from hansa.plan.preparation import OUTCOME_OPTIONS, list_names
@@ -137,6 +138,10 @@ def explain_unsafe(option: str, value: Any, allowed_code: Collection[str]) -> st
     # Whether a magnified value overflows would tell the submitter something about a single row.
     if option == "scale" and not all(divisor >= 1 for divisor in numbers):
         return "a plan may only divide by 1 or more"
+
+    # The number of persons is public, so a plan could otherwise count the distinct values of any field.
+    if option == "person" and not is_named(PERSON_KEY, str(value).rpartition(".")[2]):
+        return "a plan may name only a field whose name says that it identifies people, such as customer_id"
 
     if option in ("transform", "test_transform") and not registry.is_listed(str(value), allowed_code):
         return "[policy] allowed_imports does not list it"

@@ -163,7 +163,7 @@ class Torch(RecordsSettings):
 
     Lazy data is read one batch at a time, in the forms of :mod:`hansa.learners.torch.lazy.forward`; a party's own
     ``DataLoader`` keeps its sampler, and its batch size unless the algorithm has one. ``dp_sgd`` reads
-    (features, target) pairs by index instead, and the fast engines need arrays. A loader that only batches and
+    texts or (features, target) pairs by index instead, and the fast engines need arrays. A loader that only batches and
     shuffles a ``TensorDataset`` is read into arrays too, so the learner's ``batch_size`` and shuffling apply to it.
 
     An algorithm's step rule, loss term and logit offsets (see :mod:`hansa.core.local_step`) apply inside the learner's own

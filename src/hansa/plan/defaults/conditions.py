@@ -52,6 +52,11 @@ def may_train_on_images(plan: PlanDraft) -> bool:
     return not (reads_table(plan) or plan.facts.fleet.population or plan.code)
 
 
+def generates_text(plan: PlanDraft) -> bool:
+    """Return whether the learner is a language model with LoRA adapters."""
+    return get_learner_facts(plan.learner).generates_text
+
+
 def classifies(plan: PlanDraft) -> bool:
     """Return whether the plan says that it predicts classes or findings."""
     return plan.preparation.get("task") == "classification" or bool(plan.targets)

@@ -20,9 +20,10 @@ import numpy as np
 from hansa.core.table.spelling import fold, fold_category
 from hansa.core.tensor import Array
 from hansa.data.id_services import NORMALIZE_IDS
+from hansa.data.key_names import CONTACT, KEY, PERSON_KEY, is_named
 from hansa.data.option_values import parse_list
 from hansa.data.readers.categorical_columns import FEW_CATEGORIES
-from hansa.data.readers.detection.identifiers import CONTACT, KEY, PERSON_KEY, are_unique, is_integer_key, is_named
+from hansa.data.readers.detection.identifiers import are_unique, is_integer_key
 from hansa.data.readers.detection.key_evidence import MIN_EVIDENCE
 from hansa.errors import DataError, nearest
 from hansa.starter.names import reduce_to_letters

@@ -16,6 +16,7 @@ import numpy as np
 
 from hansa.core.table import Column, Table
 from hansa.core.tensor import Array
+from hansa.data.key_names import CONTACT, KEY, PERSON_KEY, POSSIBLE_KEY, is_named
 from hansa.data.readers.detection.key_evidence import (
     MIN_EVIDENCE,
     Grouping,
@@ -28,20 +29,6 @@ from hansa.data.readers.detection.key_evidence import (
 )
 from hansa.errors import DataError, join_names
 
-_PERSON: Final = (
-    "pat|patient|person|subj|usubj|subject|participant|respondent|cust|customer|client|user|member|employee|student"
-    "|borrower|applicant|account|household"
-)
-_NUMBER: Final = "no|nr|nbr|num|number|code|key"
-PERSON_KEY: Final = re.compile(
-    rf"({_PERSON}) ?(id|uid|uuid|hash|{_NUMBER})?|(.* )?({_PERSON}) id|id ({_PERSON})|id|pid|mrn|ssn"
-)
-KEY: Final = re.compile(rf"(.* )?(id|uid|uuid|guid)|id .*|({_PERSON})( ?id| ({_NUMBER}))|pid|mrn|ssn|row ?(names?|id)")
-"""Names that say by themselves that a column holds keys."""
-CONTACT: Final = re.compile(
-    rf"(({_PERSON}|first|last|full|given|family|sur) ?)?name|(.* )?(e ?mail|phone|telephone|address)( ({_NUMBER}))?"
-)
-_POSSIBLE_KEY: Final = re.compile(rf"(.* )?({_NUMBER})|{_PERSON}|index|idx|row|order|serial|record|case")
 _TIME: Final = re.compile(r"(.* )?(time|timestamp|date|year|month|week|day|hour|age)s?( .*)?")
 
 _MIN_UNIQUE_SHARE: Final = 0.95
@@ -56,16 +43,6 @@ SiteColumns: TypeAlias = Mapping[str, Sequence[Column]]
 """Each column's cells at every site, by its name. All columns list the same sites in the same order."""
 
 
-def is_named(pattern: re.Pattern[str], name: str) -> bool:
-    """Return whether the words of a column's name match a pattern, however they are joined.
-
-    >>> [is_named(KEY, name) for name in ("customerID", "Loan.Id", "uric_acid")]
-    [True, True, False]
-    """
-    words = re.split(r"[\W_]+|(?<=[a-z])(?=[A-Z])", name)
-    return pattern.fullmatch(" ".join(words).strip().lower()) is not None
-
-
 def are_unique(values: Array) -> bool:
     """Return whether nearly all values differ."""
     return len(np.unique(values)) >= _MIN_UNIQUE_SHARE * len(values)
@@ -77,7 +54,7 @@ def is_integer_key(name: str, site_values: Sequence[Array]) -> bool:
         return False
 
     pooled = np.concatenate(site_values)
-    if is_named(_POSSIBLE_KEY, name) or any(map(are_serial, [*site_values, pooled])):
+    if is_named(POSSIBLE_KEY, name) or any(map(are_serial, [*site_values, pooled])):
         return True
 
     # Keys that are drawn at random have one length, whereas amounts of that size vary in theirs.
@@ -342,7 +319,7 @@ def _read_columns(table: Table) -> SiteColumns:
 
     columns = {}
     for index, name in enumerate(table.names):
-        if index < width or _is_named_personal(name) or is_named(KEY, name) or is_named(_POSSIBLE_KEY, name):
+        if index < width or _is_named_personal(name) or is_named(KEY, name) or is_named(POSSIBLE_KEY, name):
             # The run may not read this column, so its faults are no news for the owner.
             with suppress(DataError), warnings.catch_warnings(action="ignore"):
                 columns[name] = [table[name].take(rows)]
