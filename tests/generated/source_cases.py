@@ -162,6 +162,7 @@ def _write_texts(folder):
     chat = [{"role": "user", "content": "1"}, {"role": "assistant", "content": "2"}]
     records = [
         {"text": f"{row} 1 2 3", "title": f"4 {row}", "label": ("cat", "dog")[row % 2], "mood": row % 3, "chat": chat}
+        | {"user_id": row // 2}
         for row in range(10)
     ]
     (folder / "notes.jsonl").write_text("\n".join(map(json.dumps, records)))
