@@ -69,4 +69,4 @@ def test_plan_cannot_count_the_values_of_any_field(tmp_path):
     view, _ = run_on_nodes(tmp_path, hs.Plan.load(path))
 
     assert view.status == "failed"
-    assert "person=diagnosis would not take effect" in view.cause
+    assert "'person=diagnosis' would not take effect" in view.cause

@@ -222,7 +222,7 @@ def test_a_plan_reads_a_bare_table_as_text(folder, get_source, name, content, bo
     ("binding", "policy", "words"),
     [
         (Binding("secret.csv?drop=secret"), ANYTHING, "would ignore the options"),
-        (Binding("secret.jsonl", person="secret"), ANYTHING, "would ignore the options"),
+        (Binding("secret.jsonl?ids=secret", person="other"), ANYTHING, "would ignore the options"),
         (Binding("secret.csv", columns={"text": "secret"}), ANYTHING, "would ignore the options"),
         (Binding("secret.parquet"), ANYTHING, "reads only txt"),
         (Binding("csv:."), ANYTHING, "reads only txt"),

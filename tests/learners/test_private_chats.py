@@ -3,6 +3,7 @@
 import json
 import tomllib
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -16,10 +17,11 @@ from hansa.data.lazy.text_persons import guess_person_field
 from hansa.data.site.binding import Binding
 from hansa.data.site.request import DataRequest
 from hansa.deployment.worker.data import loading
-from hansa.errors import DataError
+from hansa.errors import ConfigError, DataError
 from hansa.learners.torch.engines import dp_sgd
 from hansa.learners.torch.engines.per_sample_gradients import LOOP
 from hansa.privacy.dp_sgd import DPSGDConfig, PrivateSteps
+from hansa.simulation.plan_data import load_data
 from tests.learners import help_desks
 
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
@@ -57,6 +59,7 @@ def compute_with_opacus(folder, adapter, samples, bound):
     return sums
 
 
+@pytest.mark.filterwarnings("ignore:Full backward hook")
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_clipped_sum_equals_that_of_opacus(desks, tmp_path, monkeypatch, checkpointing):
     records = [
@@ -70,7 +73,7 @@ def test_clipped_sum_equals_that_of_opacus(desks, tmp_path, monkeypatch, checkpo
     model = hs.learners.LoRA(
         base=f"hf:{desks}/base", target_modules=("all-linear",), gradient_checkpointing=checkpointing
     )
-    learner = hs.learners.Torch(model=model, batch_size=len(records), steps=1)
+    learner = hs.learners.Torch(model=model, optimizer=hs.SGD(0.5), batch_size=len(records), steps=1)
     first = hs.simulate(hs.Plan(hs.FedAvg(rounds=1), learner), parties, progress=False)
 
     sums, methods = [], []
@@ -195,6 +198,40 @@ def test_under_dp_no_record_and_no_length_decides_what_a_node_does(desks, tmp_pa
     assert {label for sample in too_long.open() for label in sample["labels"]} == {-100}
 
 
+def test_under_dp_one_record_does_not_choose_the_format(desks, tmp_path):
+    pairs = [{"prompt": f"My {item}", "completion": "Ask team"} for item in help_desks.ITEMS]
+    help_desks.write_records(tmp_path / "west.jsonl", [help_desks.make_record("", "My phone", "Ask"), *pairs])
+    binding = Binding(f"text:{tmp_path / 'west.jsonl'}", test=0, options={"tokenizer": str(desks / "base")})
+
+    with pytest.warns(UserWarning, match="1 of 7 records are left out"):
+        assert len(loading.load(binding, True, DataRequest(dp_unit="example")).train) == 6
+
+
+def test_starter_divides_a_single_file_by_person(desks, tmp_path):
+    records = [help_desks.make_record(number % 30, "My phone", "Ask team Glue") for number in range(150)]
+    help_desks.write_records(tmp_path / "all.jsonl", records)
+    init(tmp_path / "plan.toml", base=str(desks / "base"), data=[str(tmp_path / "all.jsonl")])
+
+    data = load_data(hs.Plan.load(tmp_path / "plan.toml"))
+
+    people = [{record["customer"] for record in help_desks.list_records(data.shard(site).train)} for site in range(3)]
+    assert all(people)
+    assert sum(map(len, people)) == len(set().union(*people))
+
+
+def test_starter_takes_expanded_folders_as_sites_and_misses_none(desks, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for site in help_desks.TEAMS:
+        (tmp_path / "chats" / site).mkdir(parents=True)
+        help_desks.write_records(f"chats/{site}/may.jsonl", help_desks.make_records(site))
+
+    with pytest.raises(ConfigError, match="nothing is at chats/east"):
+        init(base=str(desks / "base"), data=["chats/north", "chats/east"])
+    init(Path("chats/south"), base=str(desks / "base"), data=["chats/north"], expanded=[Path("chats/west")])
+
+    assert load_data(hs.Plan.load("plan.toml")).names == ("north", "south", "west")
+
+
 def test_padding_of_a_text_depends_on_no_other(desks, tmp_path):
     def read_first(lengths):
         records = [help_desks.make_record("", "old " * length, "Ask team") for length in lengths]
@@ -217,6 +254,8 @@ def test_person_cannot_be_trained_on(desks):
         (lambda n: {"id": n, "customer_id": n}, "customer_id"),
         (lambda n: {"accountId": n, "Customer No": n // 3}, "Customer No"),
         (lambda n: {"metadata": {"user_id": f"u{n}"}}, "metadata.user_id"),
+        (lambda n: {"customer_id": n // 2, "subject": f"topic {n % 3}", "agent": {"id": n % 2}}, "customer_id"),
+        (lambda n: {"customer_id": n // 2, "employee_id": n % 2}, "customer_id"),
         (lambda n: {"id": n, "conversation_id": n // 2}, ""),
         (lambda n: {"user": f"Where is my parcel number {n}?"}, ""),
     ],

@@ -29,3 +29,13 @@ def is_named(pattern: re.Pattern[str], name: str) -> bool:
     """
     words = re.split(r"[\W_]+|(?<=[a-z])(?=[A-Z])", name)
     return pattern.fullmatch(" ".join(words).strip().lower()) is not None
+
+
+def is_person_name(field: str) -> bool:
+    """Return whether the name of a record's field, which may lie within an object, says that it identifies people.
+
+    >>> [is_person_name(field) for field in ("meta.user_id", "customer.id", "agent.id")]
+    [True, True, False]
+    """
+    leaf = field.rpartition(".")[2]
+    return is_named(PERSON_KEY, field if leaf.lower() == "id" else leaf)

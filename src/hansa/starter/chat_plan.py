@@ -19,6 +19,7 @@ from hansa.data.lazy.text_files import detect_format
 from hansa.data.lazy.text_persons import guess_person_field
 from hansa.data.lazy.text_source import open_records
 from hansa.data.lazy.tokens import TextDataset
+from hansa.data.option_values import parse_count
 from hansa.data.readers.csv import CsvDialect
 from hansa.errors import ConfigError
 from hansa.learners.optimizers import SGD, AdamW
@@ -97,12 +98,15 @@ def draft_for_chats(
         ConfigError: there are no files, a record cannot be trained on, or the base is no language model.
     """
     source = Source.parse_argument(data[0])
-    paths = _find_files([source.location, *data[1:]])
+    paths = _find_sites([source.location, *data[1:]])
     options = source.options_with_blanks
 
     guesses = []
     if "person" not in options:
-        dialect = CsvDialect(delimiter=options.get("delimiter", ""), encoding=options.get("encoding", ""))
+        skiprows = parse_count("skiprows", options.get("skiprows", 0))
+        dialect = CsvDialect(
+            delimiter=options.get("delimiter", ""), encoding=options.get("encoding", ""), skiprows=skiprows
+        )
         records = [open_records(str(path), options.get("format", ""), dialect) for path in paths]
         options["person"] = guess_person_field(records)
         guesses.append(_make_guess(options["person"]))
@@ -133,21 +137,27 @@ def draft_for_chats(
     return ChatDraft(text, summary, guesses)
 
 
-def _find_files(patterns: Sequence[str]) -> list[Path]:
-    """Return the text files that the patterns match. A folder stands for the files in it."""
-    paths = []
+def _find_sites(patterns: Sequence[str]) -> list[Path]:
+    """Return each site's file or folder. A single folder stands for the files in it."""
+    matches = []
     for pattern in patterns:
-        matches = sorted(map(Path, match_paths(os.path.join(pattern, "*") if os.path.isdir(pattern) else pattern)))
-        is_pattern = matches != [Path(pattern)]
-        paths += [path for path in matches if path.is_file() and (detect_format(path) or not is_pattern)]
+        found = sorted(map(Path, match_paths(pattern)))
+        if not found:
+            raise ConfigError(f"nothing is at {pattern}; name each site's file, as in --data 'chats/*.jsonl'")
+        matches += found
 
-    # A shell's expansion includes the other files of the folder, such as a README.
-    paths = [path for path in paths if len(paths) == 1 or (detect_format(path) and path.stem.lower() != "readme")]
-    if not paths:
-        raise ConfigError(
-            f"no jsonl, json, csv or txt file is at {patterns[0]}; name one for each site, as in --data 'chats/*.jsonl'"
-        )
-    return paths
+    if len(matches) == 1 and matches[0].is_file():
+        return matches
+    if len(matches) == 1:
+        matches = sorted(matches[0].iterdir())
+
+    # A pattern also matches what lies beside the sites' files, such as a README or notes.
+    visible = [path for path in matches if not path.name.startswith(".")]
+    structured = [path for path in visible if path.is_dir() or detect_format(path) not in ("", "txt")]
+    sites = structured or [path for path in visible if detect_format(path) and path.stem.lower() != "readme"]
+    if not sites:
+        raise ConfigError(f"{patterns[0]} has no jsonl, json, csv or txt file; name one for each site")
+    return sites
 
 
 def _make_guess(person: str) -> Guess:
@@ -165,7 +175,7 @@ def _measure_unit(base: str) -> float:
 def _read_site(path: Path, base: str, options: Mapping[str, str]) -> _Site:
     """Read a file as the run will, so that a record that cannot be trained on is refused now."""
     data: Any = load(str(Source("text", str(path))), **{**options, "tokenizer": base, "task": "causal_lm"})
-    return _Site(data.train.open(), len(set(data.private_persons)))
+    return _Site(data.train.open(), data.n_source_persons)
 
 
 def _count_training(size: int, parts: int) -> int:

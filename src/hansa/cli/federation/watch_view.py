@@ -34,7 +34,7 @@ _NO_QUALITY = (
     " for exact ones on new rows, outside epsilon, run: hansa evaluate {run} --data NAME --rows all (if the plan has"
     " code, pass --trust-code in place of --rows all)."
     " A plan without code can instead set evaluation_share in [privacy], or use a test set on the server's machine"
-    " ([data.NAME] in hub.toml)"
+    " ([data.NAME] in hub.toml). A language model is scored by each owner's hansa fetch instead"
 )
 _NO_DEVICE_QUALITY = (
     "the devices' loss and accuracy are left out if metrics_share is 0 or DP noise dominates them; to measure quality, raise"

@@ -299,7 +299,12 @@ def _init_for_chats(
     if not data:
         raise ConfigError("name the sites' chats, as in: hansa init --data 'chats/*.jsonl' --base NAME")
 
-    file, data = _separate_arguments(arguments, data)
+    # A shell expands --data chats/* into the option's value and further arguments, which lie beside it.
+    folder = Path(data[0]).parent
+    sites = [
+        path for path in arguments if path.name and path.parent == folder and path.exists() and path.suffix != ".toml"
+    ]
+    file, data = _separate_arguments([path for path in arguments if path not in sites], [*data, *map(str, sites)])
     if file.suffix.lower() != ".toml":
         file = file / PLAN_NAME
     if file.exists():

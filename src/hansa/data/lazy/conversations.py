@@ -7,6 +7,8 @@ one that has no place in that form is refused, because the model would otherwise
 from __future__ import annotations
 
 import json
+import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, final
@@ -25,10 +27,13 @@ _ROLES: Final = {
     **dict.fromkeys(("function", "observation", "ipython"), "tool"),
 }
 _SYSTEM_KEYS: Final = ("system", "system_prompt", "system_message")
-_CONTEXT_KEYS: Final = ("input", "context")
+_CONTEXT_KEYS: Final = ("input", "context", "question")
+_INSTRUCTION_KEYS: Final = (*_CONTEXT_KEYS, "history", "instruction", "prompt", "response", "output", "completion")
+_PART_KEYS: Final = frozenset({"type", "text"})
 _TEXT_PARTS: Final = ("text", "input_text", "output_text")
 _ATTACHMENT_KEYS: Final = ("image", "images", "video", "videos", "audio", "audios", "documents")
 _VERDICT_KEYS: Final = ("label", "kto_tag")
+_JSON_MESSAGES: Final = re.compile(r'\s*\[\s*\{.*"role"\s*:\s*"(user|assistant|system)"', re.DOTALL)
 _PREFERENCE_KEYS: Final = ("chosen", "rejected")
 
 
@@ -65,8 +70,17 @@ def read_chat(record: Mapping[str, Any], key: str) -> Conversation:
     Raises:
         DataError: the record is malformed, or a part of it would be lost.
     """
-    turns = _read_list(record.get(key), key)
-    return _assemble(record, [], turns, chosen=(key,))
+    record = _drop_missing(record)
+    conversation = _assemble(record, [], _read_list(record.get(key), key), chosen=(key,))
+
+    # Many datasets repeat the prompt or the response beside the messages, which loses nothing.
+    written = "".join(message["content"] for message in conversation.messages)
+    for other in _INSTRUCTION_KEYS:
+        value = record.get(other)
+        has_own_text = isinstance(value, str) and value.strip() not in written
+        if other != key and (has_own_text or (other == "history" and value)):
+            raise DataError(f"'{other}' beside '{key}' would not reach the text; put it in a message, or remove it")
+    return conversation
 
 
 def read_instruction(record: Mapping[str, Any], prompt_key: str, response_key: str = "") -> Conversation:
@@ -75,9 +89,11 @@ def read_instruction(record: Mapping[str, Any], prompt_key: str, response_key: s
     Raises:
         DataError: as for :func:`read_chat`.
     """
+    record = _drop_missing(record)
     chosen = (prompt_key, response_key)
-    prompt = record.get(prompt_key)
-    additions = [str(record[key]) for key in _CONTEXT_KEYS if key not in chosen and record.get(key)]
+    prompt = _parse_if_messages(record.get(prompt_key), prompt_key)
+    extras = [_read_content(record[key]) for key in _CONTEXT_KEYS if key not in chosen and key in record]
+    additions = [text for text in extras if text != prompt]
     if isinstance(prompt, list):
         if additions:
             raise DataError(f"'{prompt_key}' lists messages, so its input or context has no place; put it in a message")
@@ -86,7 +102,7 @@ def read_instruction(record: Mapping[str, Any], prompt_key: str, response_key: s
         paragraphs = [read_string(record, prompt_key), *additions]
         questions = [{"role": "user", "content": "\n\n".join(paragraphs)}]
 
-    answers = record.get(response_key) if response_key else []
+    answers = _parse_if_messages(record.get(response_key), response_key) if response_key else []
     if not isinstance(answers, list):
         reasoning = {key: record[key] for key in REASONING_KEYS if key not in chosen and record.get(key)}
         answers = [{"role": "assistant", "content": read_string(record, response_key), **reasoning}]
@@ -100,24 +116,38 @@ def read_instruction(record: Mapping[str, Any], prompt_key: str, response_key: s
 
 def read_string(record: Mapping[str, Any], key: str) -> str:
     """Return a field's text, and raise ``DataError`` if it has none."""
-    value = record.get(key)
+    value = _drop_missing(record).get(key)
     if isinstance(value, bool) or not isinstance(value, str | int | float) or not str(value).strip():
         raise DataError(f"'{key}' is missing, empty or not a string; remove the record")
     return str(value)
+
+
+def _drop_missing(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields that have a value. A table's export gives every record all keys, with null or NaN for the others."""
+    present = {key: value for key, value in fields.items() if value not in (None, "", [])}
+    return {key: value for key, value in present.items() if not (isinstance(value, float) and math.isnan(value))}
+
+
+def _parse_if_messages(value: Any, key: str) -> Any:
+    """Return the messages in a cell of a CSV file, and any other value as it is."""
+    has_messages = isinstance(value, str) and _JSON_MESSAGES.match(value)
+    return _parse_json(value, key) if has_messages else value
 
 
 def _assemble(
     record: Mapping[str, Any], context: Sequence[Any], turns: Sequence[Any], chosen: Sequence[str]
 ) -> Conversation:
     """Return the conversation of these turns, with what the record's fields other than ``chosen`` add to it."""
-    others = {key: value for key, value in record.items() if key not in chosen and value not in (None, "", [])}
+    others = {key: value for key, value in record.items() if key not in chosen}
     _check_other_fields(others, names_preferred_answer="chosen" in chosen)
 
     all_turns = [*context, *turns]
     messages = [_read_message(turn) for turn in all_turns]
     context_size = max(len(context), _count_unweighted(all_turns, messages))
 
-    system_prompts = [{"role": "system", "content": str(others[key])} for key in _SYSTEM_KEYS if key in others]
+    system_prompts = [
+        {"role": "system", "content": _read_content(others[key])} for key in _SYSTEM_KEYS if key in others
+    ]
     added = [message for message in system_prompts if message not in messages]
     if context_size:
         context_size += len(added)
@@ -165,8 +195,7 @@ def _read_message(turn: Any) -> Message:
     if not isinstance(turn, dict):
         raise DataError("each message must be an object with a role and a content")
 
-    # A table's export gives every message all keys, with null for those that it lacks.
-    fields = {key: value for key, value in turn.items() if value is not None}
+    fields = _drop_missing(turn)
     _refuse_attachments(fields)
 
     speaker = str(fields.get("role", fields.get("from", ""))).strip().lower()
@@ -191,9 +220,10 @@ def _read_message(turn: Any) -> Message:
     if reasoning:
         message |= dict.fromkeys(REASONING_KEYS, reasoning)
 
-    has_content_key = "content" in fields or "value" in fields
-    is_empty_answer = message["role"] == "assistant" and not content.strip()
-    if not calls and (is_empty_answer or not has_content_key) and "refusal" not in fields:
+    # A question or a tool's result may be empty, but then it says so. An answer needs a text or a call.
+    is_answer = message["role"] == "assistant"
+    is_complete = bool(content.strip() or calls) if is_answer else "content" in turn or "value" in turn
+    if not is_complete:
         raise DataError(f"a message of the role {speaker} has no content; remove it, or the record")
     return message
 
@@ -202,7 +232,11 @@ def _read_content(content: Any) -> str:
     """Return the text of a content, which may be a list of parts."""
     if isinstance(content, str):
         return content
-    if not isinstance(content, list):  # a number, or a tool's result
+
+    has_parts = isinstance(content, list) and any(
+        isinstance(part, dict) and part.keys() & _PART_KEYS for part in content
+    )
+    if not has_parts:  # a number, or a tool's result
         return json.dumps(content, ensure_ascii=False)
 
     texts = []

@@ -95,6 +95,11 @@ class LocalDataset:
     def __len__(self) -> int:
         return len(self.train)
 
+    @property
+    def has_stated_persons(self) -> bool:
+        """Whether a field of each record names its person, as the option ``person`` of ``text:`` says."""
+        return bool(self.persons) and self.preparation.get("scheme") == "text"
+
     def __repr__(self) -> str:
         if self.classes:
             return f"<LocalDataset {self.name}: {len(self.classes)} classes>"
@@ -113,12 +118,14 @@ class LocalDataset:
         # Partition a stand-in that has one empty row per example, and then select the examples at its row numbers.
         stand_in = self._make_stand_in(how).partition(how, parties=parties, seed=seed, test=test)
         is_test = _hold_out_persons(self, test, seed)
+        shards = [stand_in.shard(party) for party in range(len(stand_in))]
+        rows = [(np.asarray(shard.train.rows), np.asarray(shard.test.rows)) for shard in shards]
+        if is_test is not None and isinstance(how, IID) and self.has_stated_persons:
+            rows = _gather_persons(self.persons, rows)
+
         datasets = {}
         test_parts = []
-        for party, name in enumerate(stand_in.names):
-            shard = stand_in.shard(party)
-            train_rows = np.asarray(shard.train.rows)
-            test_rows = np.asarray(shard.test.rows)
+        for name, (train_rows, test_rows) in zip(stand_in.names, rows, strict=True):
             if is_test is not None:
                 train_rows, test_rows = _divide(np.concatenate([train_rows, test_rows]), is_test)
             datasets[name] = self.select(train_rows, test_rows)
@@ -181,7 +188,9 @@ def _hold_out_persons(data: LocalDataset, test: float, seed: int) -> npt.NDArray
     As in a table, a hash of the name holds a person out. Since a folder may have few persons, at least one is held out,
     but neither the last of a class nor one who has most of the examples.
     """
-    if not test or len(set(data.persons)) == len(data.persons):
+    # A text's person is stated and not inferred, so it decides the split even if everyone has one record.
+    are_grouped = len(set(data.persons)) < len(data.persons)
+    if not test or not (are_grouped or data.has_stated_persons):
         return None
 
     from hansa.data.lazy import samples
@@ -212,6 +221,20 @@ def _hold_out_persons(data: LocalDataset, test: float, seed: int) -> npt.NDArray
         )
         return None
     return np.array([person in held_out for person in data.persons])
+
+
+def _gather_persons(persons: Sequence[str], rows: Sequence[tuple[Rows, Rows]]) -> list[tuple[Rows, Rows]]:
+    """Move each person's rows to the party of their first one, since every site that has a person spends epsilon on them.
+
+    ``rows`` has each party's training and test rows. In the result, all count as training rows.
+    """
+    party_of_row = np.zeros(len(persons), np.intp)
+    for party, parts in enumerate(rows):
+        party_of_row[np.concatenate(parts)] = party
+
+    _, first_rows, person_of_row = np.unique(persons, return_index=True, return_inverse=True)
+    parties = party_of_row[first_rows][person_of_row]
+    return [(np.flatnonzero(parties == party), np.zeros(0, np.intp)) for party in range(len(rows))]
 
 
 def _divide(rows: Rows, is_test: npt.NDArray[np.bool_]) -> tuple[Rows, Rows]:

@@ -6,12 +6,14 @@ and only its owner is warned.
 
 from __future__ import annotations
 
+import json
 import warnings
 from collections import Counter
 from collections.abc import Sequence
 from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple
 
+from hansa.data.lazy.conversations import Conversation
 from hansa.data.lazy.text_fields import Fields
 from hansa.data.lazy.text_files import Records
 from hansa.data.lazy.text_persons import read_person
@@ -55,16 +57,12 @@ def check_fields(records: Records, fields: Fields, person: str, *, is_private: b
         DataError: a record is invalid; under DP, all are.
     """
     digest = sha256()
-    valid, labels, persons, problems = [], [], [], []
-    identifiers = set()
-    copies: Counter[str] = Counter()
+    valid, labels, content_names, problems = [], [], [], []
     for index, record in enumerate(records):
-        identifier = read_person(record, person) if person else ""
-        identifiers.add(identifier)
         try:
-            content = str(fields.read_input(record)).encode()
+            content = _serialize(fields.read_input(record))
             label = fields.read_label(record) if fields.label else ""
-        except (DataError, UnicodeEncodeError) as error:
+        except DataError as error:
             problems.append(f"{records.describe(index)}: {error}")
             if not is_private:
                 raise DataError(problems[0]) from None
@@ -72,23 +70,42 @@ def check_fields(records: Records, fields: Fields, person: str, *, is_private: b
 
         digest.update(content)
         valid.append(index)
-        if not person:
-            identifier = sha256(content).hexdigest()[:32] + label
-        if fields.label:
-            labels.append(label)
-        if fields.label and not person:
-            copies[identifier] += 1
-            identifier = f"{identifier}/{copies[identifier]}"
-        persons.append(identifier)
+        labels.append(label)
+        content_names.append(sha256(content).hexdigest()[:32] + label)
 
     if not valid:
         raise DataError(problems[0])
-    if person and identifiers == {""}:
-        raise DataError(f"the field '{person}' for person is empty in every record; name the field of identifiers")
-
     _warn_of_invalid(problems, len(records))
-    n_persons = len(identifiers) if person else len(records)
-    return CheckedRecords(records.select(valid), labels, persons, digest.hexdigest(), n_persons)
+
+    if person:
+        identifiers = [read_person(record, person) for record in records]
+        if not any(identifiers):
+            raise DataError(f"the field '{person}' for person is empty in every record; name the field of identifiers")
+        persons = [identifiers[index] for index in valid]
+        n_persons = len(set(identifiers))
+    else:
+        persons = _number_copies(content_names) if fields.label else content_names
+        n_persons = len(set(persons)) + len(problems)
+
+    return CheckedRecords(records.select(valid), labels if fields.label else [], persons, digest.hexdigest(), n_persons)
+
+
+def _serialize(example: str | Conversation) -> bytes:
+    text = example if isinstance(example, str) else json.dumps(vars(example), ensure_ascii=False)
+    try:
+        return text.encode()
+    except UnicodeEncodeError:
+        raise DataError("it has half of a character, as where an emoji was cut; correct the record") from None
+
+
+def _number_copies(names: Sequence[str]) -> list[str]:
+    """Return the names with a number that tells equal ones apart."""
+    copies: Counter[str] = Counter()
+    numbered = []
+    for name in names:
+        copies[name] += 1
+        numbered.append(f"{name}/{copies[name]}")
+    return numbered
 
 
 def check_tokens(checked: CheckedRecords, dataset: TextDataset, *, is_private: bool) -> CheckedRecords:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import astuple, replace
 from itertools import islice
 from pathlib import Path
@@ -97,9 +97,9 @@ def read_text(
     test_records = open_records(test, format, dialect) if test else None
 
     chosen_fields = Fields(text=text, label=label, prompt=prompt, response=response, messages=messages)
-    fields = find_fields(_list_keys(train_records), chosen_fields, task, name)
+    fields = find_fields(_list_keys(train_records, is_private=context.is_private), chosen_fields, task, name)
     if person:
-        _check_person(person, train_records, fields, name)
+        _check_person(person, _list_keys(map(flatten, train_records), is_private=context.is_private), fields, name)
 
     encoder = tokens.load_tokenizer(tokenizer) if isinstance(tokenizer, str) else tokenizer
     length = tokens.find_max_length(encoder, stated_length)
@@ -192,14 +192,18 @@ def open_records(pattern: str, file_format: str, dialect: CsvDialect) -> Records
     return records
 
 
-def _list_keys(records: Records) -> list[str]:
-    """Return the records' keys. Many are sampled, because a first record that lacks one would silently change the task."""
-    return list(dict.fromkeys(key for record in islice(records, _SCHEMA_RECORDS) for key in record))
+def _list_keys(records: Iterable[Mapping[str, Any]], *, is_private: bool) -> list[str]:
+    """Return the records' keys. Many are sampled, because a first record that lacks one would silently change the task.
+
+    Under DP, one record must not decide how the others are read, so only the keys of most records count.
+    """
+    sample = list(islice(records, _SCHEMA_RECORDS))
+    counts = Counter(key for record in sample for key in record)
+    return [key for key, count in counts.items() if not is_private or 2 * count > len(sample)]
 
 
-def _check_person(person: str, records: Records, fields: Fields, name: str) -> None:
+def _check_person(person: str, keys: Sequence[str], fields: Fields, name: str) -> None:
     """Check that the field of the persons exists, and is none whose content the model trains on."""
-    keys = list(dict.fromkeys(key for record in islice(records, _SCHEMA_RECORDS) for key in flatten(record)))
     if person not in keys:
         raise DataError(f"{name} has no field '{person}' for person: {nearest(person, keys)}")
     if person.partition(".")[0] in astuple(fields):

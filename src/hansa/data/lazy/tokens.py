@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -32,9 +33,12 @@ def load_tokenizer(name: str) -> Any:
         raise MissingExtra("source text:", "lora") from error
 
     _, digest = split_digest(name)
-    source = str(locate(name, digest)) if digest else name
+    source, revision = (str(locate(name, digest)) if digest else name), ""
+    if not os.path.isdir(source):
+        source, _, revision = source.partition("@")
+
     try:
-        return AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+        return AutoTokenizer.from_pretrained(source, revision=revision or None, trust_remote_code=False)
     except (OSError, ValueError, httpx.HTTPError) as error:
         raise DataError(f"the tokenizer {name} cannot be loaded: {explain_error(error)}") from error
 

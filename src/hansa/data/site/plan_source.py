@@ -16,7 +16,7 @@ from hansa.config.checkpoints.names import format_pinned, is_pinned, split_diges
 from hansa.config.source_options import RECIPES, USES, Use, format_value, get_use, is_explicit_path
 from hansa.core.table.spelling import fold
 from hansa.data import codebook
-from hansa.data.key_names import PERSON_KEY, is_named
+from hansa.data.key_names import is_person_name
 from hansa.data.raw import Address
 from hansa.errors import DataError
 from hansa.plan.preparation import OUTCOME_OPTIONS, list_names
@@ -140,7 +140,7 @@ def explain_unsafe(option: str, value: Any, allowed_code: Collection[str]) -> st
         return "a plan may only divide by 1 or more"
 
     # The number of persons is public, so a plan could otherwise count the distinct values of any field.
-    if option == "person" and not is_named(PERSON_KEY, str(value).rpartition(".")[2]):
+    if option == "person" and not is_person_name(str(value)):
         return "a plan may name only a field whose name says that it identifies people, such as customer_id"
 
     if option in ("transform", "test_transform") and not registry.is_listed(str(value), allowed_code):

@@ -45,6 +45,8 @@ FINAL_RATE: Final = 0.2
 _EPOCHS: Final = 4
 _MAX_PRIVATE_BATCH: Final = 256
 _OPEN_BATCH: Final = 8
+_MIN_ADAM_STEPS: Final = 2
+"""Adam starts anew in each round, and its first step sees only the signs of the gradient."""
 _USEFUL_NOISE: Final = 0.025
 """The largest z with which the tasks were still learned."""
 
@@ -103,7 +105,9 @@ def estimate_people_needed(epsilon: float, delta: float, sites: int, shares_nois
     batch_size, steps = _plan_batches([size])
     noise_of_one_site = _compute_noise([size], batch_size, steps, ExampleBudget(epsilon, delta, ROUNDS))
 
-    noises_in_sum = sites / max(1, sites - max(1, sites // 5)) if shares_noise else sites
+    # Shares are sized so that the sum has enough noise without those of the colluders, by default a fifth of the sites.
+    honest_sites = max(1, sites - max(1, sites // 5))
+    noises_in_sum = sites / honest_sites if shares_noise else sites
     people = size * noise_of_one_site * math.sqrt(noises_in_sum) / _USEFUL_NOISE
     return int(_round(people))
 
@@ -118,7 +122,7 @@ def _plan_batches(sizes: Sequence[int]) -> tuple[int, int]:
 def _spread_over_small_batches(unit: float, examples: int, schedule: Schedule) -> AdapterSettings:
     """Return the settings that train on this many examples in a round. Only noise needs large batches."""
     optimizer = AdamW(_round(_ADAM_RATE * unit), schedule=schedule)
-    return AdapterSettings(optimizer, _OPEN_BATCH, math.ceil(examples / _OPEN_BATCH))
+    return AdapterSettings(optimizer, _OPEN_BATCH, max(_MIN_ADAM_STEPS, math.ceil(examples / _OPEN_BATCH)))
 
 
 def _compute_noise(people: Sequence[int], batch_size: int, steps: int, budget: ExampleBudget) -> float:

@@ -114,7 +114,8 @@ def _prepare_trial(answer: _DistinctAnswer) -> _Trial | None:
         text: str = dataset.tokenizer.decode(tokens[:length])
         return text.count(END_OF_REASONING)
 
-    # Some templates put an empty reasoning before every answer, so the first words are those after it.
+    # Some templates put an empty reasoning before every answer, so the first words are those after it. The tag
+    # may span several tokens, so the reasoning is the shortest start whose text has all of the answer's closing tags.
     reasoning_length = bisect_left(range(len(tokens) + 1), count_ends(len(tokens)), key=count_ends)
     prompt = exchange.prompt + tokens[:reasoning_length]
     words = tokens[reasoning_length:]
