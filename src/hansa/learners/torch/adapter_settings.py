@@ -48,7 +48,7 @@ _OPEN_BATCH: Final = 8
 _MIN_ADAM_STEPS: Final = 2
 """Adam starts anew in each round, and its first step sees only the signs of the gradient."""
 _USEFUL_NOISE: Final = 0.025
-"""The largest z with which the tasks were still learned."""
+"""About the largest z at which simple tasks have been seen to be learned."""
 
 
 class AdapterSettings(NamedTuple):
