@@ -1,6 +1,7 @@
 """Nodes whose owners offer bare JSONL files run the starter's plan for chats."""
 
 import re
+import warnings
 from dataclasses import replace
 
 import numpy as np
@@ -14,7 +15,7 @@ from hansa.deployment.wire import api
 from hansa.plan.plan import pin_checkpoints
 from tests.deployment.federation import ANYTHING, DATA, drive
 from tests.deployment.table_sites import start_sites
-from tests.learners.help_desks import TEAMS, write_desks
+from tests.learners.help_desks import TEAMS, make_record, make_records, write_desks, write_records
 
 pytestmark = pytest.mark.slow
 
@@ -45,9 +46,13 @@ def run_on_nodes(folder, plan):
 
 def test_nodes_train_the_simulated_adapter(tmp_path):
     plan = replace(hs.Plan.load(draft(tmp_path, private=False)), seed=0)
-    simulated = hs.simulate(plan, progress=False, baselines=False).params.flat
 
-    view, model = run_on_nodes(tmp_path, plan)
+    # A node finds out that a chat is too long only after its approval.
+    too_long = make_record("west-99", "old " * 100, "Ask team Glue")
+    write_records(tmp_path / "west.jsonl", [too_long, *make_records("west")])
+    with warnings.catch_warnings(action="ignore"):
+        simulated = hs.simulate(plan, progress=False, baselines=False).params.flat
+        view, model = run_on_nodes(tmp_path, plan)
 
     # Adam magnifies the rounding of gradients that are close to zero, so single values may differ by a whole step.
     assert view.status == "completed", view.cause

@@ -151,7 +151,7 @@ def read_text(
             name=name,
             classes=class_names if has_classes else (),
             with_classes=with_classes,
-            identity=train_split.digest,
+            identity=train_split.digest + ("" if test_split is None else test_split.digest),
             preparation=describe_recipe("text", {"tokenizer": tokenizer, "max_length": max_length}),
             persons=tuple(train_split.persons) if person else (),
             private_persons=tuple(train_split.persons),

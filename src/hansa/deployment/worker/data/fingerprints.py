@@ -118,6 +118,10 @@ def digest_dataset(source: Source, dataset: Dataset, table_digests: Sequence[str
 def digest_lazy(source: Source, dataset: LocalDataset) -> tuple[list[str], Scope]:
     """Return the digests of what can be known about lazy data without running the learner's reader, and their scope."""
     sizes = [len(part) if part is not None and part.has_size else None for part in (dataset.train, dataset.test)]
+
+    # Texts that are too long are left out only once the approval has brought the tokenizer. The identity covers them all.
+    if source.scheme == "text":
+        sizes = []
     digests = [dataset.identity, json.dumps([sizes, dataset.classes])]
 
     location = source.location
