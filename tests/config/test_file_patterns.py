@@ -8,7 +8,7 @@ import pytest
 import hansa as hs
 from hansa.config.file_patterns import match_tables
 from hansa.config.plan_files import resolve_source_paths
-from hansa.data.lazy.text_source import _open_records
+from hansa.data.lazy.text_source import open_records
 from hansa.data.readers.csv import CsvDialect
 from hansa.deployment.worker.data import binding
 from hansa.errors import DataError
@@ -34,7 +34,7 @@ def test_two_stars_match_at_any_depth(pattern, names, tmp_path):
 
     source = resolve_source_paths(f"csv:{pattern}", folder)
     assert len(hs.data.load(source, target="ill")) == 2 * len(expected)
-    assert len(_open_records(source.removeprefix("csv:"), "csv", CsvDialect())) == 2 * len(expected)
+    assert len(open_records(source.removeprefix("csv:"), "csv", CsvDialect())) == 2 * len(expected)
 
     bound = binding.resolve_paths(binding.Binding(f"csv:{pattern}"), folder)
     assert [path for path, _, _ in binding.stat_files(bound)] == expected

@@ -18,7 +18,7 @@ def explain_error(error: BaseException) -> str:
 def explain_hub_error(error: BaseException) -> str | None:
     """Return the cause and the remedy if an error comes from the model hub, also through another library; else None."""
     from huggingface_hub import errors
-    from huggingface_hub.utils import httpx
+    from huggingface_hub.utils import httpx  # type: ignore[attr-defined]
 
     match error:
         case errors.GatedRepoError():

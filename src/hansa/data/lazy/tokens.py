@@ -27,7 +27,7 @@ from hansa.errors import DataError, MissingExtra
 def load_tokenizer(name: str) -> Any:
     """Return the tokenizer in a folder or on the Hugging Face Hub, without running code from there."""
     try:
-        from huggingface_hub.utils import httpx
+        from huggingface_hub.utils import httpx  # type: ignore[attr-defined]
         from transformers import AutoTokenizer
     except ImportError as error:
         raise MissingExtra("source text:", "lora") from error

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from hansa.config import registry
 from hansa.core.protocol import Aggregation, Protocol
@@ -31,7 +31,7 @@ def choose_default_aggregation(plan: PlanDraft) -> Aggregation[Any, Any]:
         secure_sum = make_secure_sum()
     else:
         clip = registry.find("stages", "clip")(UNREACHED_CLIP_NORM, reports_clipping=False)
-        secure_sum = clip | make_secure_sum(weights="examples")
+        secure_sum = cast("Aggregation[Any, Any]", clip | make_secure_sum(weights="examples"))
     return secure_sum
 
 

@@ -89,7 +89,7 @@ def _sum_losses(
     else:
         logits = model(tokens)
 
-    pairs = zip(logits.split(1), labels.split(1), strict=True)
+    pairs = zip(torch.split(logits, 1), torch.split(labels, 1), strict=True)
     return torch.stack([example_loss(output, target) for output, target in pairs]).sum()
 
 

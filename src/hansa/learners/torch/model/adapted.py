@@ -67,13 +67,13 @@ class Adapted(nn.Module):
 
         A language model returns them only at ``positions``, if it gets some. ``mask`` replaces the attention mask.
         """
-        if mask is None and self.padding is None:
+        if mask is None and self.padding is not None:
+            is_token = tokens != self.padding
+            mask = (is_token | ~is_token.any(1, keepdim=True)).long()  # an all-zero attention mask gives NaN
+        elif mask is None:
             # No position needs masking, but some models warn when they see a padding token without a mask.
             # Unlike ones_like, this is a plain tensor under vmap, so transformers can still branch on its values.
             mask = torch.ones(tokens.shape, dtype=torch.long, device=tokens.device)
-        elif mask is None:
-            is_token = tokens != self.padding
-            mask = (is_token | ~is_token.any(1, keepdim=True)).long()  # an all-zero attention mask gives NaN
 
         options = {"logits_to_keep": positions} if positions is not None and self._selects_logits else {}
         logits: torch.Tensor = self.model(input_ids=tokens, attention_mask=mask, use_cache=False, **options).logits
