@@ -18,7 +18,7 @@ LEARNER = hs.learners.Linear(optimizer=hs.SGD(0.1))
 
 
 def honest_result() -> Array:
-    return laws.outcome(hs.simulate(hs.Plan(Usurped().honest(), LEARNER), DATA), "server")
+    return laws.outcome(hs.simulate(hs.Plan(Usurped().honest(), LEARNER, hs.mean()), DATA), "server")
 
 
 @pytest.mark.slow

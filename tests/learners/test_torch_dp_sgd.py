@@ -19,7 +19,7 @@ from hansa.errors import ConfigError
 from hansa.learners import SGD, Adam, DPSGDConfig, Softmax, Torch
 from hansa.learners.torch.engines.dp_trials import select_method
 from hansa.learners.torch.engines.layer_gradients import _dense
-from hansa.learners.torch.engines.per_sample_gradients import LOOP, _clip_by_vmap, _clip_rows
+from hansa.learners.torch.engines.per_sample_gradients import LOOP, _clip_by_vmap, clip_rows
 from hansa.learners.torch.losses.named import LOSSES
 from hansa.learners.torch.model.module import CachedModule
 
@@ -198,5 +198,5 @@ def test_ghost_norm_does_not_underflow() -> None:
 
 @pytest.mark.slow
 def test_clip_norm_is_accurate_for_millions_of_parameters() -> None:
-    clipped = _clip_rows([torch.full((1, 8_000_000), 0.1)], 1.0)
+    clipped = clip_rows([torch.full((1, 8_000_000), 0.1)], 1.0)
     assert float(clipped.double().norm()) == pytest.approx(1.0, abs=1e-5)

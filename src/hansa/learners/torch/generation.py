@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from contextlib import nullcontext
+import logging
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -51,7 +52,7 @@ def generate_answers(
 
     # When peft enables the adapters again, it makes all of their matrices trainable, including the frozen ones.
     frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
-    with torch.no_grad(), nullcontext() if use_adapter else model.disable_adapter():
+    with torch.no_grad(), _silence_transformers(), nullcontext() if use_adapter else model.disable_adapter():
         for batch in _group_by_length(prompts, limits, context):
             batch_prompts = [prompts[index] for index in batch]
             room = [_find_room(prompts[index], limits[index], context) for index in batch]
@@ -60,6 +61,18 @@ def generate_answers(
     for parameter in frozen:
         parameter.requires_grad_(False)
     return [answers[index] for index in range(len(prompts))]
+
+
+@contextmanager
+def _silence_transformers() -> Iterator[None]:
+    """Hide the library's warnings. Finished answers are filled with padding, which it mistakes for unmasked input."""
+    logger = logging.getLogger("transformers")
+    level = logger.level
+    logger.setLevel(logging.ERROR)
+    try:
+        yield
+    finally:
+        logger.setLevel(level)
 
 
 def _find_room(prompt: Sequence[int], limit: int, context: int | None) -> int:
