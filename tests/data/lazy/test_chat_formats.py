@@ -180,6 +180,7 @@ def test_every_form_has_trls_labels_unless_trl_would_lose_a_part(tmp_path, templ
         ({"messages": [say("user", [{"type": "image_url", "image_url": "a.png"}]), ANSWER]}, "type 'image_url'"),
         ({"messages": [ASK, say("agent", "Wait"), ANSWER]}, "role 'agent'"),
         ({"messages": [ASK, say("assistant", "")]}, "has no content"),
+        ({"messages": [say("user", None), ANSWER]}, "has no content"),
         ({"messages": [{"role": "user", "text": "Hi"}, ANSWER]}, "has no content"),
         ({"messages": [ASK, ANSWER, ASK_AGAIN, {**LAST, "weight": 0}]}, "weight 0"),
         ({"messages": [ASK, say("assistant", "", function_call={"name": "track", "arguments": "{7"})]}, "'arguments'"),

@@ -220,9 +220,9 @@ def _read_message(turn: Any) -> Message:
     if reasoning:
         message |= dict.fromkeys(REASONING_KEYS, reasoning)
 
-    # A question or a tool's result may be empty, but then it says so. An answer needs a text or a call.
-    is_answer = message["role"] == "assistant"
-    is_complete = bool(content.strip() or calls) if is_answer else "content" in turn or "value" in turn
+    # A system prompt or a tool's result may be empty. An answer without its question would teach the model to invent.
+    may_be_empty = message["role"] not in ("user", "assistant") and ("content" in turn or "value" in turn)
+    is_complete = bool(content.strip() or calls) or may_be_empty
     if not is_complete:
         raise DataError(f"a message of the role {speaker} has no content; remove it, or the record")
     return message
