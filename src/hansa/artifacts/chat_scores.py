@@ -92,6 +92,6 @@ def describe_memorization(memorization: Memorization) -> list[str]:
     lines = [counts]
     for answer in memorization.examples:
         copies = f"{format_count(answer.chats, 'chat')} of {format_count(answer.persons, 'person', 'people')}"
-        given = f'"{printable(answer.start, 100)}"' if answer.start else "the prompt alone"
-        lines.append(f'  {printable(answer.location, 400)} ({copies}): {given} gives "{printable(answer.text, 300)}"')
+        start = f'"{printable(answer.start, 100)}"' if answer.start else "the prompt alone"
+        lines.append(f'  {printable(answer.location, 400)} ({copies}): {start} gives "{printable(answer.text, 300)}"')
     return lines + [f"  {sentence}" for sentence in explanations]

@@ -141,17 +141,17 @@ def _find_sites(patterns: Sequence[str]) -> list[Path]:
     """Return each site's file or folder. A single folder stands for the files in it."""
     matches = []
     for pattern in patterns:
-        found = sorted(map(Path, match_paths(pattern)))
-        if not found:
+        paths = sorted(map(Path, match_paths(pattern)))
+        if not paths:
             raise ConfigError(f"nothing is at {pattern}; name each site's file, as in --data 'chats/*.jsonl'")
-        matches += found
+        matches += paths
 
     if len(matches) == 1 and matches[0].is_file():
         return matches
     if len(matches) == 1:
         matches = sorted(matches[0].iterdir())
 
-    # A pattern also matches what lies beside the sites' files, such as a README or notes.
+    # A pattern also matches the folder's other files, such as a README or notes.
     visible = [path for path in matches if not path.name.startswith(".")]
     structured = [path for path in visible if path.is_dir() or detect_format(path) not in ("", "txt")]
     sites = structured or [path for path in visible if detect_format(path) and path.stem.lower() != "readme"]

@@ -299,7 +299,7 @@ def _init_for_chats(
     if not data:
         raise ConfigError("name the sites' chats, as in: hansa init --data 'chats/*.jsonl' --base NAME")
 
-    # A shell expands --data chats/* into the option's value and further arguments, which lie beside it.
+    # A shell expands --data chats/* into the option's value and further arguments, which are in the same folder.
     folder = Path(data[0]).parent
     sites = [
         path for path in arguments if path.name and path.parent == folder and path.exists() and path.suffix != ".toml"

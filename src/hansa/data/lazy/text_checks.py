@@ -28,7 +28,7 @@ class CheckedRecords(NamedTuple):
 
     Args:
         records, labels, persons: the records, with each one's label if the source has labels, and its person.
-        digest: that of the texts.
+        digest: the SHA-256 digest of the texts.
         n_source_persons: the number of persons before any record is left out.
     """
 
@@ -57,7 +57,10 @@ def check_fields(records: Records, fields: Fields, person: str, *, is_private: b
         DataError: a record is invalid; under DP, all are.
     """
     digest = sha256()
-    valid, labels, content_names, problems = [], [], [], []
+    valid_rows: list[int] = []
+    labels: list[str] = []
+    content_names: list[str] = []
+    problems: list[str] = []
     for index, record in enumerate(records):
         try:
             content = _serialize(fields.read_input(record))
@@ -69,11 +72,11 @@ def check_fields(records: Records, fields: Fields, person: str, *, is_private: b
             continue
 
         digest.update(content)
-        valid.append(index)
+        valid_rows.append(index)
         labels.append(label)
         content_names.append(sha256(content).hexdigest()[:32] + label)
 
-    if not valid:
+    if not valid_rows:
         raise DataError(problems[0])
     _warn_of_invalid(problems, len(records))
 
@@ -81,13 +84,14 @@ def check_fields(records: Records, fields: Fields, person: str, *, is_private: b
         identifiers = [read_person(record, person) for record in records]
         if not any(identifiers):
             raise DataError(f"the field '{person}' for person is empty in every record; name the field of identifiers")
-        persons = [identifiers[index] for index in valid]
+        persons = [identifiers[index] for index in valid_rows]
         n_persons = len(set(identifiers))
     else:
         persons = _number_copies(content_names) if fields.label else content_names
         n_persons = len(set(persons)) + len(problems)
 
-    return CheckedRecords(records.select(valid), labels if fields.label else [], persons, digest.hexdigest(), n_persons)
+    valid_records = records.select(valid_rows)
+    return CheckedRecords(valid_records, labels if fields.label else [], persons, digest.hexdigest(), n_persons)
 
 
 def _serialize(example: str | Conversation) -> bytes:
@@ -119,7 +123,9 @@ def check_tokens(checked: CheckedRecords, dataset: TextDataset, *, is_private: b
     """
     from hansa.data.lazy.tokens import TooLongError
 
-    fitting, too_long, problems = [], [], []
+    fitting_rows: list[int] = []
+    too_long: list[str] = []
+    problems: list[str] = []
     for index in range(len(dataset)):
         try:
             dataset.encode(index)
@@ -130,7 +136,7 @@ def check_tokens(checked: CheckedRecords, dataset: TextDataset, *, is_private: b
             if not is_private:
                 raise DataError(problems[0]) from None
         else:
-            fitting.append(index)
+            fitting_rows.append(index)
 
     _warn_of_invalid(problems, len(dataset))
     if too_long:
@@ -138,11 +144,11 @@ def check_tokens(checked: CheckedRecords, dataset: TextDataset, *, is_private: b
             f"{len(too_long):,} of {len(dataset):,} examples are longer than max_length, {dataset.max_length:,} tokens"
         )
         remedy = "split them, or allow more tokens, with a base that has a longer context if necessary"
-        if not (fitting or is_private):
+        if not (fitting_rows or is_private):
             raise DataError(f"{finding} ({too_long[0]}); {remedy}")
         warnings.warn(f"{finding}, and are left out (first: {too_long[0]}); {remedy}", stacklevel=2)
 
-    return checked if is_private else checked.select(fitting)
+    return checked if is_private else checked.select(fitting_rows)
 
 
 def _warn_of_invalid(problems: Sequence[str], total: int) -> None:

@@ -109,7 +109,7 @@ class TextDataset(Dataset[dict[str, Any]]):
         records: the records.
         targets: each record's class index or number; None for a causal language model.
         persons: each record's person; empty if the caller has no use for them.
-        tokenizer, chat_format, max_length: how a record becomes tokens, and the most that it may have.
+        tokenizer, chat_format, max_length: how a record becomes tokens, and their maximum number.
         collate_fn: pads a list of samples to a batch.
     """
 

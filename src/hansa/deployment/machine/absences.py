@@ -74,12 +74,12 @@ class AbsentParties:
 
     def _find_rounds(self, party: str, current: Mapping[str, int]) -> list[tuple[str, int]]:
         """Return each local party with each round in which it may be waiting for a remote one."""
-        known = {**self._last_rounds.get(party, {}), **self._peer_rounds}
-        assumed = {sender: round for sender, round in current.items() if sender not in known}
+        sent_rounds = {**self._last_rounds.get(party, {}), **self._peer_rounds}
+        assumed = {sender: round for sender, round in current.items() if sender not in sent_rounds}
 
         # Until round 1 has ended, the sites may still be agreeing on their scales, which they do in round 0.
         setups = [(sender, 0) for sender, round in assumed.items() if round == 1]
-        return [*setups, *assumed.items(), *known.items()]
+        return [*setups, *assumed.items(), *sent_rounds.items()]
 
     def replace_backlog(self, sender: str, receiver: str, round: int, number: int) -> list[int]:
         """Track a message that was queued for an offline party; return the sequence numbers of those that it makes obsolete.

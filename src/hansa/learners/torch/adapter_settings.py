@@ -46,7 +46,7 @@ _EPOCHS: Final = 4
 _MAX_PRIVATE_BATCH: Final = 256
 _OPEN_BATCH: Final = 8
 _MIN_ADAM_STEPS: Final = 2
-"""Adam starts anew in each round, and its first step sees only the signs of the gradient."""
+"""Adam's state is reset in each round, and its first step sees only the signs of the gradient."""
 _USEFUL_NOISE: Final = 0.025
 """About the largest z at which simple tasks have been seen to be learned."""
 

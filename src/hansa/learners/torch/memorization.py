@@ -120,8 +120,8 @@ def _prepare_trial(answer: _DistinctAnswer) -> _Trial | None:
     prompt = exchange.prompt + tokens[:reasoning_length]
     words = tokens[reasoning_length:]
 
-    given = min(_MAX_GIVEN_TOKENS, len(words) // 3)
-    return _Trial(answer, prompt, words[:given], words[given:]) if words else None
+    start_length = min(_MAX_GIVEN_TOKENS, len(words) // 3)
+    return _Trial(answer, prompt, words[:start_length], words[start_length:]) if words else None
 
 
 def _select_completed(model: ChatModel, trials: Sequence[_Trial]) -> list[_Trial]:
