@@ -23,6 +23,8 @@ FROM python:3.14-slim-bookworm
 RUN python -m compileall -q -j 0 -x '/(site-packages|test)/' /usr/local/lib/python3.14
 
 # Submitted code runs only in bubblewrap's sandbox. The container must also allow it: see docs/deploy/containers.md.
+# Debian withdraws a package's version when it mends it, so a pinned version would break the build and hold back the fix.
+# hadolint ignore=DL3008
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends bubblewrap \
  && rm -rf /var/lib/apt/lists/*
