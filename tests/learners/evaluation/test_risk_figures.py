@@ -4,7 +4,7 @@ import msgspec
 import numpy as np
 import pytest
 from scipy.special import expit
-from sklearn.metrics import brier_score_loss
+from sklearn.metrics import brier_score_loss, roc_auc_score
 
 from hansa.learners.evaluation.assessing import assess
 from hansa.learners.evaluation.score_bands import band_own_totals
@@ -82,3 +82,54 @@ def test_the_whole_does_not_give_away_a_subgroups_few_events():
 
     subgroups = add_subgroups(whole, "ward", Grouping(["a", "b", "c"]), parts, results).subgroups
     assert [group.assessment.events for group in subgroups] == [None, None, 20]
+
+
+def assess_by_ward(wards, outputs=1):
+    """Return the assessment of some wards, each of which is a pair of outcomes and risks."""
+    parts = [sum_scores(make_layout(2, outputs=outputs), *ward) for ward in wards]
+    results = [assess(part, "parties", min_rows=5) for part in parts]
+    whole = assess(add_up_subgroups(parts), "parties", min_rows=5)
+    return add_subgroups(whole, "ward", Grouping(list("abc")), parts, results)
+
+
+@pytest.mark.parametrize("deaths", [2, 5])
+def test_no_count_at_a_threshold_stands_beside_a_withheld_subgroup(deaths):
+    # The threshold 0.5 separates the first two wards, so the whole minus the third would count the first one's deaths.
+    maternity = np.arange(97) < deaths, np.full(97, 0.03)
+    intensive_care = np.arange(120) < 70, np.full(120, 0.7)
+    events, risks = draw()
+    whole = assess_by_ward([maternity, intensive_care, (events, risks)])
+    first, second, shown = (group.assessment for group in whole.subgroups)
+
+    assert whole.risks.net_benefit and "accuracy" in whole.metrics
+    assert read_figures(msgspec.to_builtins(shown)) == pytest.approx(compute_figures(events, risks), abs=1e-3)
+    if deaths < 5:
+        assert first.events is None and second.events is None
+        assert not shown.risks.net_benefit and list(shown.metrics) == ["roc_auc"]
+        assert "no decision curve" in shown.caveats[-1]
+    else:
+        assert first.events == deaths
+        assert shown.risks.net_benefit and "accuracy" in shown.metrics
+
+
+@pytest.mark.parametrize("rare", [0, 1])
+def test_each_label_is_protected_on_its_own(rare):
+    rng = np.random.default_rng(0)
+    wards = []
+    for rows in (100, 200, 400):
+        risks = rng.uniform(0.05, 0.95, (rows, 2))
+        wards.append(((rng.random((rows, 2)) < risks).astype(float), risks))
+    wards[0][0][:, rare] = np.arange(100) < 2
+    common = 1 - rare
+
+    subgroups = [group.assessment for group in assess_by_ward(wards, outputs=2).subgroups]
+
+    assert [group.by_label[rare].events for group in subgroups] == [None, None, wards[2][0][:, rare].sum()]
+    assert not subgroups[2].by_label[rare].risks.net_benefit
+    for group, (events, _) in zip(subgroups, wards, strict=True):
+        assert group.by_label[common].events == events[:, common].sum()
+        assert group.by_label[common].risks.net_benefit
+
+    events, risks = wards[1]
+    common_auc = roc_auc_score(events[:, common], risks[:, common])
+    assert subgroups[1].metrics["roc_auc"] == pytest.approx(common_auc, abs=1e-3)

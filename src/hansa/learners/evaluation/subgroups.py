@@ -18,6 +18,7 @@ from hansa.core.assessment import Assessment, Subgroup
 from hansa.core.examples import Examples, Shard, join_examples
 from hansa.core.tensor import Array
 from hansa.learners.evaluation.finished_models import Model, predict_rows
+from hansa.learners.evaluation.label_means import average_labels
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
 
 UNNAMED: Final = ""
@@ -164,15 +165,15 @@ def add_subgroups(
         reason = f"no value of {column!r} has enough people, at enough sites, for a subgroup"
         return structs.replace(whole, caveats=[*whole.caveats, reason])
 
-    hidden = _choose_hidden(parts, whole.min_rows)
-    subgroups = []
-    for index, (name, result) in enumerate(zip(grouping.names, results, strict=True)):
-        if index in hidden:
-            reason = f"withheld, so that no count of a class below {whole.min_rows} people follows"
-            result = Assessment(source=result.source, people=result.people, headline=result.headline, caveats=[reason])
-        subgroups.append(
-            Subgroup(name, structs.replace(result, curves=[], thresholds=[], confusion=[], calibration=[]))
-        )
+    if parts[0].layout.is_multilabel:
+        results = _protect_labels(parts, results, whole.min_rows)
+    else:
+        results = _protect(parts, results, whole.min_rows)
+
+    subgroups = [
+        Subgroup(name, structs.replace(result, curves=[], thresholds=[], confusion=[], calibration=[]))
+        for name, result in zip(grouping.names, results, strict=True)
+    ]
 
     caveats = list(whole.caveats)
     if grouping.rest:
@@ -180,6 +181,60 @@ def add_subgroups(
             f"the others are the people whose {column!r} is empty, differs between their rows, or is too rare to stand alone"
         )
     return structs.replace(whole, by=column, subgroups=subgroups, caveats=caveats)
+
+
+def _protect(parts: Sequence[ScoreTotals], results: Sequence[Assessment], min_rows: int) -> list[Assessment]:
+    """Return the subgroups' results for one outcome, without those from which the count of a small class follows."""
+    hidden = _choose_hidden(parts, min_rows)
+    if not hidden:
+        return list(results)
+
+    protected = []
+    for index, result in enumerate(results):
+        if index in hidden:
+            reason = f"withheld, so that no count of a class below {min_rows} people follows"
+            withheld = Assessment(
+                source=result.source, people=result.people, headline=result.headline, caveats=[reason]
+            )
+            protected.append(withheld)
+        else:
+            protected.append(_drop_threshold_figures(result))
+    return protected
+
+
+def _protect_labels(parts: Sequence[ScoreTotals], results: Sequence[Assessment], min_rows: int) -> list[Assessment]:
+    """Return a multi-label model's results with each label protected on its own, so that a rare one hides no other."""
+    # A subgroup whose totals could not be assessed has no labels, and gets none back.
+    n_labels = parts[0].layout.outputs
+    labels_by_subgroup = [result.by_label or [result] * n_labels for result in results]
+
+    subgroups_by_label = []
+    for label in range(n_labels):
+        label_parts = [part.split()[label] for part in parts]
+        label_results = [labels[label] for labels in labels_by_subgroup]
+        subgroups_by_label.append(_protect(label_parts, label_results, min_rows))
+
+    # The means are taken again, because a withheld label's figures would follow from them.
+    protected = []
+    for result, labels in zip(results, zip(*subgroups_by_label, strict=True), strict=True):
+        averaged = average_labels(result, labels) if result.by_label else result
+        protected.append(structs.replace(averaged, caveats=result.caveats))
+    return protected
+
+
+def _drop_threshold_figures(result: Assessment) -> Assessment:
+    """Return a subgroup's result without the decision curve, and with no metric but the headline.
+
+    The net benefit and the accuracy count the outcomes on either side of a threshold. The whole's counts minus the shown
+    subgroups' are those of the withheld ones, and a threshold may have just one of these on one side.
+    """
+    metrics = {name: value for name, value in result.metrics.items() if name == result.headline}
+    if result.risks is None or not result.risks.net_benefit:
+        return structs.replace(result, metrics=metrics)
+
+    reason = "there is no decision curve, because the events of a withheld subgroup could follow from it"
+    risks = structs.replace(result.risks, net_benefit=[])
+    return structs.replace(result, metrics=metrics, risks=risks, caveats=[*result.caveats, reason])
 
 
 def _choose_hidden(parts: Sequence[ScoreTotals], min_rows: int) -> set[int]:
