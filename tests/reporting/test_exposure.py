@@ -8,11 +8,13 @@ import pytest
 
 import hansa as hs
 from hansa import analytics as an
+from hansa.analytics.formulas.parser import parse_formula
 from hansa.artifacts.saved_run import read_run
 from hansa.errors import ConfigError
+from hansa.presentation.exposure_terms import is_term_of, list_stated_terms
 from hansa.reporting.exposure.estimates import list_panels
 from hansa.reporting.exposure.main_table import summarize_exposure, tabulate_panel
-from tests.analytics.compound.cohort import PATIENTS, load, make_plan
+from tests.analytics.compound.cohort import PATIENTS, ask, load, make_plan
 
 
 def logistic(formula, **settings):
@@ -37,6 +39,70 @@ def test_exposure_must_be_a_covariate():
     for name in ("treat", "ill"):
         with pytest.raises(ConfigError, match="covariate of none"):
             replace(study, exposure=name)
+
+
+@pytest.mark.parametrize(
+    ("exposure", "variable", "is_own"),
+    [
+        ("age", "bs(age, knots=[55, 65], lower_bound=40, upper_bound=80)", True),
+        ("age", "ns(age, knots=c(55, 65), Boundary.knots=c(45, 75), intercept=FALSE)", True),
+        ("age", "splines::ns(age, 3)", True),
+        ("age", "cr(log(age), df=3)", True),
+        ("age", "base::log(age)", True),
+        ("age", "{age / 1e1}", True),
+        ("age", "poly(age, 2, raw=TRUE)", True),
+        ("age", "ns(I(age / pressure), df=2)", False),
+        ("age", "`age (months)`", False),
+        ("age (months)", "`age (months)`", True),
+        ("age [days]", "`age [days]`", True),
+        ("age [days]", "log(`age [days]`)", True),
+        ("age", "`age [days]`", False),
+        ("sex", "C(sex, levels=['male', 'female'])", True),
+        ("sex", "C(sex, Treatment)", True),
+        ("sex", "sex", True),
+    ],
+)
+def test_coefficients_belong_to_the_columns_that_their_variable_reads(exposure, variable, is_own):
+    frame = PATIENTS.assign(**{"age (months)": PATIENTS.age * 12, "age [days]": PATIENTS.age * 365})
+    formula = f"visits ~ treated + {variable}"
+    names = ask(an.Regression(formula=formula), frame).rows
+
+    of_variable = [name for name in names if name not in ("(intercept)", "treated")]
+    assert of_variable and [name for name in names if is_term_of(exposure, name)] == (of_variable if is_own else [])
+    assert set(list_stated_terms({"formula": formula})) == set(parse_formula(formula).columns) - {"visits"}
+
+
+@pytest.mark.slow
+def test_a_spline_and_the_terms_beside_it_keep_their_lines(tmp_path, monkeypatch):
+    monkeypatch.setattr(import_module("hansa.simulation.simulate"), "choose_checker", lambda *_: None)
+    smf = pytest.importorskip("statsmodels.formula.api")
+    spline = "bs(age, knots=[60], degree=1, lower_bound=20, upper_bound=100)"
+    analyses = {
+        "alone": logistic(f"ill ~ {spline} + treated"),
+        "package": logistic("ill ~ splines::ns(age, 2)"),
+        "both": logistic(f"ill ~ {spline} + sqrt(age)"),
+        "product": logistic("ill ~ age + I(age * treated)"),
+        "own knots": an.MetaAnalysis(logistic("ill ~ ns(age, df=2) + treated")),
+        "same knots": an.MetaAnalysis(logistic(f"ill ~ {spline} + treated")),
+        "by sex": logistic(f"ill ~ {spline}", by="sex"),
+    }
+    (table,) = simulate(tmp_path, analyses, "age")
+
+    fit = smf.logit(f"ill ~ {spline} + np.sqrt(age)", PATIENTS).fit(disp=0)
+    estimates = read_column(table, "Odds ratio")
+    odds_ratio, _, _ = estimates.pop("both, sqrt(age)").partition(" ")
+    assert float(odds_ratio) == pytest.approx(np.exp(fit.params["np.sqrt(age)"]), rel=0.02)
+
+    del estimates["product, age"]
+    assert estimates == {
+        **dict.fromkeys(["alone", "package", f"both, {spline}", "sex=female", "sex=male"], "see the curve"),
+        **dict.fromkeys(["own knots", "same knots"], "no pooled curve"),
+    }
+
+    notes = {row.label: " ".join(table.footnotes.get(mark, "") for mark in row.marks.split(",")) for row in table.rows}
+    assert "only a part of its effect" in notes["both, sqrt(age)"]
+    assert "interaction with the exposure" in notes["product, age"]
+    assert "interaction with the exposure" not in notes["package"]
 
 
 @pytest.mark.slow

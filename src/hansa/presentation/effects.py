@@ -87,19 +87,24 @@ def list_effects(answer: AnswerView) -> list[Effect]:
 def list_model_lines(model: AnswerView) -> list[Effect]:
     """Return a model's effects with a line for each reference level, and one in place of each spline's basis functions."""
     model = arrange_model(model)
-    has_curves = any(table.kind == CURVE for table in model.tables.values())
 
     lines = []
     for name, effect in zip(model.rows, list_effects(model), strict=True):
         factor, reference = find_reference(model, name)
         spline = name_spline_term(name)
         if spline:
-            lines.append(Effect.of_text(spline, "see the curve" if has_curves else "no curve"))
+            lines.append(Effect.of_text(spline, refer_to_curve(model)))
         elif reference:
             lines += [Effect.of_text(f"{factor}: {reference}", REFERENCE), effect]
         else:
             lines.append(effect)
     return [line._replace(label=model.labels.name_term(line.label)) for line in dict.fromkeys(lines)]
+
+
+def refer_to_curve(model: AnswerView) -> str:
+    """Return the text that stands in place of a spline's coefficients."""
+    has_curves = any(table.kind == CURVE for table in model.tables.values())
+    return "see the curve" if has_curves else "no curve"
 
 
 def list_shown_remarks(model: AnswerView) -> set[str]:
@@ -185,19 +190,23 @@ def format_term(term: str) -> str:
 
 
 def split_term(term: str) -> list[str]:
-    """Split a name at the colons of an interaction."""
+    """Split a name at the colons of an interaction.
+
+    >>> split_term("splines::ns(age, knots=1:3)[0]:sex[T.male]")
+    ['splines::ns(age, knots=1:3)[0]', 'sex[T.male]']
+    """
     factors = [""]
     depth = 0
-    for character in term:
-        if character in "([":
+    for symbol in re.findall(r"::|.", term, re.DOTALL):
+        if symbol in ("(", "["):
             depth += 1
-        elif character in ")]":
+        elif symbol in (")", "]"):
             depth -= 1
 
-        if character == ":" and depth == 0:
+        if symbol == ":" and depth == 0:
             factors.append("")
         else:
-            factors[-1] += character
+            factors[-1] += symbol
 
     return factors
 

@@ -23,9 +23,9 @@ from hansa.presentation.effects import (
     is_reference_remark,
     list_effects,
     name_spline_term,
-    split_term,
+    refer_to_curve,
 )
-from hansa.presentation.exposure_terms import is_term_of, list_stated_terms
+from hansa.presentation.exposure_terms import is_interaction_with, is_term_of, list_splines_of, list_stated_terms
 from hansa.presentation.incomplete_answers import select_gaps
 from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.number_formats import DASH, format_cell, format_p_value
@@ -41,6 +41,7 @@ _CONDITIONAL: Final = (
     "The model has an interaction with the exposure, so this estimate holds only where the other variable is zero or at"
     " its reference level."
 )
+_BESIDE_SPLINE: Final = "The model also has a spline of the exposure, so this estimate is only a part of its effect."
 
 
 class Line(NamedTuple):
@@ -48,7 +49,7 @@ class Line(NamedTuple):
 
     Args:
         effect: its label and its estimate. The p-value of a heading is that of the test of interaction.
-        term: what the estimate compares; empty if there is no estimate.
+        term: what the estimate compares; empty if there is no estimate, except for a spline beside other terms.
         rows: the number of rows behind it, as text.
         remarks: what qualifies it, or why it has no estimate.
         is_nested: whether it stands below a heading.
@@ -151,7 +152,7 @@ class _Collector:
             yield from self._read_model(name, answer).values()
 
     def _read_model(self, label: str, answer: AnswerView) -> dict[str, Line]:
-        """Return a model's lines by the name of their coefficient. A model without any has one line under an empty name."""
+        """Return a model's lines by their coefficient or spline. A model without any has one line under an empty name."""
         model = arrange_model(answer)
         remarks = self._word_remarks(model)
         if model.kind == "withheld":
@@ -159,22 +160,29 @@ class _Collector:
 
         rows_used = model.accounting.rows_used if model.accounting else None
         rows = DASH if rows_used is None else format_cell(float(rows_used))
-        products = [split_term(name) for name in model.rows if len(split_term(name)) > 1]
-        if any(is_term_of(self._exposure, factor) for factors in products for factor in factors):
+        if any(is_interaction_with(self._exposure, name) for name in model.rows):
             remarks.append(_CONDITIONAL)
 
+        effects = zip(model.rows, list_effects(model), strict=True)
+        own_effects = {name: effect for name, effect in effects if is_term_of(self._exposure, name)}
+        has_spline = any(map(name_spline_term, own_effects))
+        has_several_terms = len({name_spline_term(name) or name for name in own_effects}) > 1
+
         lines = {}
-        for name, effect in zip(model.rows, list_effects(model), strict=True):
-            if not is_term_of(self._exposure, name):
+        for name, effect in own_effects.items():
+            spline = name_spline_term(name)
+            if spline:
+                term = self._labels.name_term(spline) if has_several_terms else ""
+                lines[spline] = Line(Effect.of_text(label, refer_to_curve(model)), term, rows, remarks)
                 continue
-            if name_spline_term(name):
-                return {"": Line(Effect.of_text(label, "see the curve"), rows=rows, remarks=remarks)}
 
             _, reference = find_reference(model, name)
             term = self._labels.name_term(format_term(name) + (f" vs {reference}" if reference else ""))
             if math.isnan(effect.coefficient):
                 effect = effect._replace(text="hidden or undefined", p_text="")
-            lines[name] = Line(effect._replace(label=label), term, rows, remarks)
+
+            own_remarks = [*remarks, _BESIDE_SPLINE] if has_spline else remarks
+            lines[name] = Line(effect._replace(label=label), term, rows, own_remarks)
         return lines or {"": Line(Effect.of_text(label, "no estimate"), rows=rows, remarks=remarks)}
 
     def _list_subgroups(self, name: str, answer: AnswerView) -> Iterator[Line]:
@@ -200,13 +208,29 @@ class _Collector:
         """Yield the pooled estimates of a meta-analysis. The sites' own are left to the appendix."""
         settings = get_part_query(self._study, self._query, name)
         tables = {term: table for term, table in answer.tables.items() if table.kind == "meta_analysis"}
-        only_term = next(iter(settings.get("terms") or ()), self._exposure)
+        splines = list_splines_of(self._exposure, list_inner_queries(settings)[-1])
 
-        for term, table in (tables or {only_term: answer}).items():
-            if not is_term_of(self._exposure, term):
-                continue
+        # A single table does not name its term. If a spline could not be pooled, that may be another covariate's.
+        possible_terms = settings.get("terms") or ([] if splines else [self._exposure])
+        if not tables and possible_terms:
+            tables = {possible_terms[0]: answer}
 
+        own_tables = {
+            term: table
+            for term, table in tables.items()
+            if is_term_of(self._exposure, term) and term not in splines and not name_spline_term(term)
+        }
+        for spline in splines:
+            has_several_terms = len(splines) + len(own_tables) > 1
+            yield Line(
+                Effect.of_text(name, "no pooled curve"), self._labels.name_term(spline) if has_several_terms else ""
+            )
+
+        for term, table in own_tables.items():
             remarks = self._word_remarks(replace(table, remarks=[*select_gaps(answer.remarks), *table.remarks]))
+            if splines:
+                remarks.append(_BESIDE_SPLINE)
+
             for row, effect, rows in zip(table.rows, list_effects(table), table.get_column("rows"), strict=True):
                 if row in _POOLED_ESTIMATES:
                     pooled = effect._replace(label=f"{name}, {_POOLED_ESTIMATES[row]}")
