@@ -4,8 +4,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.data.readers import csv as csv_reader
-from hansa.data.readers.tokenizing import large_csv
+from hansa.data.readers.tokenizing import rows as csv_rows
 from tests.costs.meter import check_budget, measure_per_unit
 
 pytestmark = pytest.mark.slow
@@ -28,7 +27,7 @@ COLUMNS = {
 @pytest.fixture
 def write_file(tmp_path, monkeypatch):
     """Return a function that writes a file with every kind of column, which is streamed however small it is."""
-    monkeypatch.setattr(csv_reader, "_MIN_LARGE_BYTES", 0)
+    monkeypatch.setattr(csv_rows, "_MIN_LARGE_CHARS", 0)
 
     def write(rows):
         path = tmp_path / f"{rows}.csv"
@@ -54,12 +53,12 @@ def test_row_needs_no_python_call_or_object(write_file):
 
 def test_file_is_read_once_although_a_column_needs_the_evidence_of_the_others(write_file, monkeypatch):
     passes = []
-    iter_blocks = large_csv._iter_blocks
+    iter_blocks = csv_rows._iter_blocks
 
-    def count_pass(body, size):
+    def count_pass(body):
         passes.append(body)
-        return iter_blocks(body, size)
+        return iter_blocks(body)
 
-    monkeypatch.setattr(large_csv, "_iter_blocks", count_pass)
+    monkeypatch.setattr(csv_rows, "_iter_blocks", count_pass)
     load(write_file(3000))
     assert len(passes) == 1

@@ -10,8 +10,9 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.data.readers import csv as text_file
 from hansa.data.readers import table as text_table
+from hansa.data.readers.cells import typed
+from hansa.data.readers.tokenizing import rows as csv_rows
 from hansa.errors import DataError
 from hansa.simulation.simulate import try_simulate
 
@@ -36,13 +37,14 @@ def test_table_with_ids_needs_no_target_and_excludes_ids_from_features(accounts:
 def test_ids_are_read_in_bounded_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Holding all ids at once would take 80 bytes per row as Python strings, or 96 as fixed-width NumPy strings."""
     for module, name in (
-        (text_file, "_FIELDS_PER_CHUNK"),
-        (text_file, "_CHARS_PER_CHUNK"),
+        (csv_rows, "_BLOCK_CHARS"),
+        (typed, "_CELLS_PER_CHUNK"),
         (text_table, "_IDS_PER_CHUNK"),
     ):
         monkeypatch.setattr(module, name, 1 << 9)
     path, rows = tmp_path / "long.csv", 10_000
     path.write_text("name,calls\n" + "".join(f"customer-{row:015},{row % 7}\n" for row in range(rows)))
+    hs.data.load(f"csv:{path}?ids=name")  # imports
     tracemalloc.start()
     try:
         table = hs.data.load(f"csv:{path}?ids=name")

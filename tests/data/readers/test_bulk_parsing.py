@@ -218,6 +218,6 @@ def test_text_that_byte_strings_would_change_is_not_converted(text):
 
 def test_repeated_dates_are_parsed_once_with_the_same_result(tmp_path, monkeypatch):
     (tmp_path / "t.csv").write_text("n,day\n" + "1,2.1.1970\n2,\n3,31.12.1969\n" * 400)
-    monkeypatch.setattr("hansa.data.readers.csv._MIN_LARGE_BYTES", 0)
+    monkeypatch.setattr("hansa.data.readers.tokenizing.rows._MIN_LARGE_CHARS", 0)
 
     assert hs.data.load(tmp_path / "t.csv").raw.get_table()["day"].to_list() == [1, None, -1] * 400

@@ -13,7 +13,6 @@ from unicodedata import normalize
 import pytest
 
 from hansa.data.read_context import WITHOUT_DP
-from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.raw_table import RawTable
 from hansa.errors import DataError
@@ -46,6 +45,8 @@ def to_lists(table: RawTable) -> dict[str, list[str]]:
         ("t.csv", TEXT.encode("utf-16-be"), CsvDialect()),
         ("t.csv", TEXT.encode("cp1252"), CsvDialect(encoding="cp1252")),
         ("t.csv", TEXT.encode("utf-8-sig"), CsvDialect(encoding="utf-8")),
+        ("t.csv", TEXT.encode("utf-8-sig"), CsvDialect(encoding="cp1252")),
+        ("t.csv", TEXT.encode("utf-16-le"), CsvDialect(encoding="utf-16")),
         ("t.csv.gz", gzip.compress(TEXT.encode(), mtime=0), CsvDialect()),
         ("t.csv", bz2.compress(TEXT.encode()), CsvDialect()),
         ("t.csv.xz", lzma.compress(TEXT.encode("utf-16")), CsvDialect()),
@@ -78,11 +79,18 @@ def test_line_numbers_include_skipped_rows(tmp_path: Path) -> None:
     assert [origins[row] for row in range(len(origins))] == ["t.csv, line 4", "t.csv, line 6"]
 
 
-def test_line_splitting_is_independent_of_chunk_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    lines = ["a\r\n", "b\n", "c\r", "d\n", "\n", "\r", "e\x0bf"]
-    for size in range(14):
-        monkeypatch.setattr(csv_reader, "_CHARS_PER_CHUNK", size)
-        assert [*csv_reader._iter_lines("".join(lines))] == lines
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_line_numbers_count_breaks_within_quotes(tmp_path: Path, end: str) -> None:
+    (tmp_path / "t.csv").write_bytes('a,b\n"x\n\ny",1\n\n# note\nz,2\n'.replace("\n", end).encode())
+    table = read_csv(tmp_path / "t.csv", CsvDialect(), WITHOUT_DP)
+    assert (table.origins.number.tolist(), table.layouts[0].skipped_lines) == ([4, 7], (6,))
+
+
+@pytest.mark.parametrize(("delimiter", "written"), [("¦", "¦"), ("space", " \t ")])
+def test_unusual_delimiter_is_text_within_quotes(tmp_path: Path, delimiter: str, written: str) -> None:
+    (tmp_path / "t.csv").write_text(f'a{written}b\n"x{delimiter[0]} y"{written}5"\n', "utf-8")
+    table = read_csv(tmp_path / "t.csv", CsvDialect(delimiter=delimiter), WITHOUT_DP)
+    assert to_lists(table) == {"a": [f"x{delimiter[0]} y"], "b": ['5"']}
 
 
 def test_r_row_names_become_unnamed_column(tmp_path: Path) -> None:
@@ -106,6 +114,9 @@ def test_r_row_names_become_unnamed_column(tmp_path: Path) -> None:
         (b"PAR1xxxx", CsvDialect(), "use parquet:"),
         (gzip.compress(TEXT.encode(), mtime=0)[:-9], CsvDialect(), "cannot be decompressed"),
         (b"a,b,y\n1,2,0\n2,3,0\n3", CsvDialect(), "line 4: 1 fields"),
+        (b'a,y\n1,0\n"1"2,0\n', CsvDialect(), "a field in line 3 begins with a quote"),
+        (b'a,y\n1,no\n2,"no\n3,yes\n', CsvDialect(), "a field in line 3 begins with a quote"),
+        (b'a,y\n1,no\n2,"no\n3,"yes"\n', CsvDialect(), "a field in line 3 begins with a quote"),
         (b"a,,y\n1,2,0\n", CsvDialect(), "column 2 has values but no name"),
         (TEXT.encode(), CsvDialect(delimiter=", "), "delimiter must be one character"),
         (TEXT.encode(), CsvDialect(skiprows=9), "has no rows"),

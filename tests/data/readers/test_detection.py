@@ -13,9 +13,9 @@ import pytest
 import hansa as hs
 from hansa.data.entry_points import calling_user_code
 from hansa.data.read_context import ReadContext
-from hansa.data.readers import csv as csv_reader
 from hansa.data.readers import inference_rows
 from hansa.data.readers.detection.record import describe_record
+from hansa.data.readers.tokenizing import rows as csv_rows
 from hansa.errors import DataError
 
 NAMES = ["age", "weight", "income", "visit", "city", "smoker", "ill"]
@@ -95,8 +95,7 @@ def test_spelling_loads_like_the_clean_file(tmp_path, form):
 @pytest.mark.filterwarnings("ignore:.*its encoding was guessed")
 def test_streamed_file_is_detected_alike(tmp_path, monkeypatch, form):
     small = load(tmp_path, spell(**SPELLINGS[form]), encoding="cp1252")
-    monkeypatch.setattr(csv_reader, "_MIN_LARGE_BYTES", 1)
-    monkeypatch.setattr(csv_reader, "_HEAD_LINES", 10)
+    monkeypatch.setattr(csv_rows, "_MIN_LARGE_CHARS", 1)
     large = load(tmp_path, spell(**SPELLINGS[form]), encoding="cp1252")
     np.testing.assert_array_equal(large.x, small.x)
     assert large.recipe == small.recipe
@@ -162,7 +161,7 @@ def test_other_columns_settle_an_ambiguity(tmp_path):
 
 
 def test_decisions_are_recorded(tmp_path):
-    with pytest.warns(UserWarning, match="'Genève' in cp1252"):
+    with pytest.warns(UserWarning, match="guessed as cp1252, in which it reads 'Genève'"):
         data = load(tmp_path, spell(**SPELLINGS["German"], below="Quelle: Register\n"), encoding="cp1252")
     (description,) = describe_record(data.recipe)
     assert description == (

@@ -1,9 +1,10 @@
-"""The streaming CSV reader gives what the reference parser gives."""
+"""A large CSV file is read in blocks, into typed columns. It gives what a small file gives, and the fields of ``csv``."""
 
 from __future__ import annotations
 
 import csv
 import gzip
+import io
 import pickle
 import random
 import subprocess
@@ -17,11 +18,12 @@ import pytest
 
 import hansa as hs
 from hansa.data.read_context import WITHOUT_DP, ReadContext
-from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.raw_table import concatenate_tables
-from hansa.data.readers.tokenizing import IrregularCsv, blocks, converted_numbers, large_csv, text_columns
+from hansa.data.readers.tokenizing import plain_numbers, text_columns
+from hansa.data.readers.tokenizing import rows as csv_rows
+from hansa.data.readers.tokenizing.text import CsvBody
 from hansa.data.sources import load_source
 from hansa.errors import DataError
 
@@ -55,13 +57,11 @@ ODD_LINES = ["", "   ", "1", "Source: registry"]
 @pytest.fixture
 def stream(monkeypatch):
     """Return a function that turns streaming on or off for small files."""
-    monkeypatch.setattr(csv_reader, "_HEAD_LINES", 60)
-    monkeypatch.setattr(large_csv, "_BYTES_PER_COLUMN", 256)
-    monkeypatch.setattr(blocks, "_FIELDS_PER_TILE", 100)
-    monkeypatch.setattr(converted_numbers, "_BYTES_PER_TILE", 97)
+    monkeypatch.setattr(csv_rows, "_CHARS_PER_COLUMN", 1)
+    monkeypatch.setattr(plain_numbers, "_FIELDS_PER_TILE", 100)
     monkeypatch.setattr(text_columns, "_ROWS_PER_PART", 50)
     monkeypatch.setattr(text_columns, "_MAX_SAMPLED_CATEGORIES", 20)
-    return lambda on: monkeypatch.setattr(csv_reader, "_MIN_LARGE_BYTES", 0 if on else 1 << 60)
+    return lambda on: monkeypatch.setattr(csv_rows, "_BLOCK_CHARS", 300 if on else 1 << 20)
 
 
 def generate(rng, path):
@@ -110,7 +110,7 @@ def describe_contents(path, options):
 @pytest.mark.slow
 @pytest.mark.grid(keep=["0", "60", "120", "180"])
 @pytest.mark.parametrize("first_seed", range(0, 1500, 60))
-def test_generated_files_match_the_reference_parser(tmp_path, stream, first_seed):
+def test_generated_files_are_read_as_if_they_were_small(tmp_path, stream, first_seed):
     path, streamed = tmp_path / "t.csv", 0
     seeds = range(first_seed, first_seed + 60)
     for seed in seeds:
@@ -141,7 +141,7 @@ def write_late_cell(path, cell, rng):
     rows = [[KINDS[kind](rng) for kind in kinds] for _ in range(ROWS)]
     for row in rng.sample(rows, rng.choice([0, 20])):
         row[1] = rng.choice(["", "NA"])
-    rows[rng.choice([rng.randrange(csv_reader._SAMPLE_ROWS, ROWS), ROWS - 1])][0] = cell
+    rows[rng.choice([rng.randrange(csv_rows._PROBED_ROWS, ROWS), ROWS - 1])][0] = cell
 
     neighbours = rng.choice([["north"], [text for text in NEIGHBOURS if delimiter not in text or '"' in text]])
     table = [[*kinds, "site", "y"], *([*row, rng.choice(neighbours), str(rng.randint(0, 1))] for row in rows)]
@@ -150,21 +150,12 @@ def write_late_cell(path, cell, rng):
     path.write_bytes("".join(delimiter.join(row[column] for column in order) + end for row in table).encode())
 
 
-def describe_storage(path):
-    """Return what the data's version depends on."""
-    with warnings.catch_warnings(action="ignore"):
-        try:
-            return load_source(f"csv:{path}", {}, ReadContext(is_private=False, column_order=())).report.digests
-        except DataError as error:
-            return str(error)
-
-
 @pytest.mark.slow
 @pytest.mark.grid(cover=["index", "in_threads"])
 @pytest.mark.parametrize("index", range(len(LATE_CELLS)))
 @pytest.mark.parametrize("in_threads", [False, True])
-def test_odd_cell_after_the_sample_is_read_as_without_conversion(tmp_path, stream, monkeypatch, in_threads, index):
-    monkeypatch.setattr(large_csv, "may_use_threads", lambda: in_threads)
+def test_odd_cell_after_the_sample_is_read_as_in_a_small_file(tmp_path, stream, monkeypatch, in_threads, index):
+    monkeypatch.setattr(csv_rows, "_count_threads", lambda: 2 if in_threads else 1)
     path = tmp_path / "t.csv"
     threads = threading.active_count()
     cell = LATE_CELLS[index]
@@ -174,54 +165,38 @@ def test_odd_cell_after_the_sample_is_read_as_without_conversion(tmp_path, strea
         expected = describe(path, {"encode": "site"})
 
         stream(True)
-        with monkeypatch.context() as patch:
-            patch.setattr(blocks, "DELIMITERS", "")
-            expected_version = describe_storage(path)
-
         assert describe(path, {"encode": "site"}) == expected, f"seed {seed}, cell {cell!r}"
-        assert describe_storage(path) == expected_version, f"seed {seed}, cell {cell!r}"
         assert threading.active_count() == threads
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("delimiter", converted_numbers.DELIMITERS)
-def test_converted_block_has_the_plain_columns_of_its_text(delimiter, monkeypatch):
-    def tokenize(data):
-        try:
-            block = blocks.Tokenizer(delimiter, 3, ["NA"]).tokenize(data, [0, 2], [1])
-        except IrregularCsv:
-            return None
-        return {column: values.tobytes() for column, values in block.numbers.items()}, block.texts[1].to_pylist()
-
-    rng = random.Random(0)
-    for cell in LATE_CELLS:
-        for row, column in [(0, 0), (1, 0), (1, 2)]:
-            rows = [["1.5", rng.choice(NEIGHBOURS[:8]), "NA"], ["", rng.choice(NEIGHBOURS[:8]), "10"]]
-            rows[row][column] = cell.replace("\0", "")
-            data = "".join(delimiter.join(row) + "\n" for row in rows).encode()
-            monkeypatch.setattr(converted_numbers, "_BYTES_PER_TILE", rng.randint(1, 9))
-            with monkeypatch.context() as patch:
-                patch.setattr(blocks, "DELIMITERS", "")
-                expected = tokenize(data)
-            assert tokenize(data) == expected, data
-
-
-def test_ordinary_numbers_are_not_split_as_text(tmp_path, stream, monkeypatch):
-    """Only the block that reveals a new marker needs the slower way, whatever the text beside the numbers."""
+@pytest.mark.parametrize("count", [150, pytest.param(5000, marks=pytest.mark.slow)])
+def test_fields_and_lines_are_those_of_the_csv_module(tmp_path, stream, count):
     stream(True)
-    monkeypatch.setattr(large_csv, "may_use_threads", lambda: False)
-    slow_blocks = []
-    read_numbers = blocks._read_numbers
-    monkeypatch.setattr(blocks, "_read_numbers", lambda *args: slow_blocks.append(args) or read_numbers(*args))
-
-    rows = [
-        f'{row / 7},{NEIGHBOURS[row % 10]},{"NA" if row > 99 and row % 3 else 0},"{row}",1e+0{row % 9}\r\n'
-        for row in range(400)
+    cells = ["1", "a b", "", " ", '5"', '"a,b"', '""', '"x""y"', '"a\nb"', '"\r\n,"', "\ufeff1", "é"] * 30 + [
+        '"',
+        '"1"2',
     ]
-    (tmp_path / "t.csv").write_text("dose,site,flag,quoted,power\r\n" + "".join(rows), newline="")
-    columns = read_csv(tmp_path / "t.csv", CsvDialect(), WITHOUT_DP).columns
-    assert columns["dose"].values.tolist() == [row / 7 for row in range(400)]
-    assert len(slow_blocks) == 1
+    path = tmp_path / "t.csv"
+    for seed in range(count):
+        rng = random.Random(seed)
+        widths = rng.choices([2, 0, 1, 3], [20, 1, 1, 1], k=rng.randint(1, 60))
+        text = "1,2\n" + "".join(",".join(rng.choices(cells, k=width)) + rng.choice(["\n", "\r\n"]) for width in widths)
+        path.write_bytes(text.encode())
+        body = CsvBody(path, "", ",", skipped=0, width=2)
+
+        reader = csv.reader(io.StringIO(text, newline=""), strict=True)
+        try:
+            expected = [(reader.line_num, row) for row in reader if "".join(row).strip()]
+        except csv.Error:
+            with pytest.raises(DataError, match="begins with a quote"):
+                csv_rows.read_rows(body, ())
+            continue
+
+        columns, lines, ragged = csv_rows.read_rows(body, ())
+        padded = [(row[0].strip(), "".join(row[1:2]).strip()) for _, row in expected]
+        assert list(zip(*columns, strict=True)) == padded, f"seed {seed}"
+        assert lines.tolist() == [line for line, _ in expected], f"seed {seed}"
+        assert sorted(row[:2] for row in ragged) == [(line, len(row)) for line, row in expected if len(row) != 2]
 
 
 def test_file_is_read_if_no_thread_can_be_started(tmp_path, stream, monkeypatch):
@@ -229,7 +204,7 @@ def test_file_is_read_if_no_thread_can_be_started(tmp_path, stream, monkeypatch)
         raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 
     stream(True)
-    monkeypatch.setattr(large_csv, "may_use_threads", lambda: True)
+    monkeypatch.setattr(csv_rows, "_count_threads", lambda: 2)
     monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor.submit", refuse)
     (tmp_path / "t.csv").write_text("dose,y\n" + "".join(f"{row},1\n" for row in range(900)))
     assert read_csv(tmp_path / "t.csv", CsvDialect(), WITHOUT_DP).columns["dose"].values.tolist() == [*range(900)]
@@ -260,7 +235,7 @@ def test_numbers_have_the_bits_of_float(tmp_path, stream, count):
 
 
 @pytest.mark.slow
-def test_small_file_needs_no_pyarrow_and_large_file_no_pandas(tmp_path):
+def test_no_file_needs_pandas(tmp_path):
     for name, repeats in [("small", 1), ("large", 80)]:
         rows = "".join(f"{row or 'NA'};{row},5;{1500 + row}-01-31;north\n" for row in range(600))
         (tmp_path / f"{name}.csv").write_text("count;dose;day;site\n" + rows * repeats)
@@ -270,7 +245,7 @@ import sys
 import hansa as hs
 
 hs.data.load("csv:small.csv", missing="mean")
-unneeded = ["pyarrow", "hansa.data.readers.tokenizing.large_csv", "hansa.data.readers.formats.excel"]
+unneeded = ["pandas", "pyarrow.compute", "hansa.data.readers.formats.excel"]
 assert sys.modules.keys().isdisjoint(unneeded)
 
 hs.data.load("csv:large.csv", missing="mean")

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.data.readers import csv as csv_reader
 from hansa.data.readers import limits
+from hansa.data.readers.tokenizing import rows as csv_rows
 from hansa.errors import DataError
 
 TEXT = b"a,b,y\n" + b"1,2,0\n3,4,1\n" * 1000
@@ -68,7 +68,7 @@ def test_limit_names_its_variable(tmp_path, monkeypatch, variable, value, conten
 
 def test_memory_error_becomes_a_data_error(tmp_path, monkeypatch):
     (tmp_path / "t.csv").write_bytes(TEXT)
-    monkeypatch.setattr(csv_reader, "_parse_text", lambda *_: np.empty(2**50))
+    monkeypatch.setattr(csv_rows, "split_block", lambda *_: np.empty(2**50))
     with pytest.raises(DataError, match=r"t\.csv does not fit in memory"):
         hs.data.load(f"csv:{tmp_path / 't.csv'}?target=y")
 

@@ -10,14 +10,13 @@ import pytest
 import hansa as hs
 from hansa.data.entry_points import calling_user_code
 from hansa.data.read_context import ReadContext
-from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.cells.arrow_strings import parse_floats
 from hansa.data.readers.cells.typed import DictionaryCells, NumberCells, count_cells
 from hansa.data.readers.persons import number_persons
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.shared_options import parse_table_options
-from hansa.data.readers.tokenizing import large_csv
+from hansa.data.readers.tokenizing import rows as csv_rows
 from hansa.data.readers.tokenizing.text_columns import copy_cells
 from hansa.errors import DataError
 
@@ -30,13 +29,12 @@ ROWS = [f'"a, b",{row % 3},{row}.5,03/04/2020,{13 + row % 9}/04/2020,2' for row 
 
 @pytest.fixture
 def read(tmp_path, monkeypatch):
-    monkeypatch.setattr(csv_reader, "_HEAD_LINES", 40)
-    monkeypatch.setattr(large_csv, "_HEAD_ROWS", 60)
-    monkeypatch.setattr(large_csv, "_BYTES_PER_COLUMN", 200)
+    monkeypatch.setattr(csv_rows, "_HEAD_ROWS", 60)
+    monkeypatch.setattr(csv_rows, "_CHARS_PER_COLUMN", 1)
     monkeypatch.setattr("hansa.data.readers.tokenizing.text_columns._ROWS_PER_PART", 40)
 
     def read(rows, columns, /, *, streams, **entry):
-        monkeypatch.setattr(csv_reader, "_MIN_LARGE_BYTES", 0 if streams else 1 << 60)
+        monkeypatch.setattr(csv_rows, "_BLOCK_CHARS", 1200 if streams else 1 << 20)
         file = tmp_path / "labs.csv"
         file.write_text("\n".join([HEADER, *rows]))
         tables = {"labs": {"source": str(file), **entry}}
@@ -58,7 +56,7 @@ def test_a_skipped_column_still_settles_a_format(read):
 
 
 @pytest.mark.parametrize("column", ["crp", "taken"])
-def test_screening_is_as_with_the_reference_parser(read, column):
+def test_screening_is_as_in_a_small_file(read, column):
     rows = ["a,1,high,,soon,x", *ROWS]
     with calling_user_code(ReadContext.for_unit("example")):
         assert read(rows, [column], streams=True) == read(rows, [column], streams=False)
@@ -83,7 +81,7 @@ def test_screening_is_as_with_the_reference_parser(read, column):
     ],
 )
 @pytest.mark.filterwarnings("ignore:.*CRP is not a number")
-def test_untidy_files_are_read_as_by_the_reference_parser(read, position, line, entry):
+def test_untidy_files_are_read_as_if_they_were_small(read, position, line, entry):
     rows = [*ROWS[:position], line, *ROWS[position:]]
     columns = ["crp", "taken"]
     assert read(rows, columns, streams=True, **entry) == read(rows, columns, streams=False, **entry)

@@ -10,13 +10,12 @@ from hypothesis import strategies as st
 import hansa as hs
 from hansa.config.source_strings import Source
 from hansa.data.raw import Address
-from hansa.data.readers import csv as csv_reader
 from hansa.data.readers import limits
 from hansa.data.readers.cells.decimals import Decimals
 from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.encoding.lazy_matrix import LazyMatrix
 from hansa.data.readers.table_packing import pack_cells, unpack_cells
-from hansa.data.readers.tokenizing import large_csv
+from hansa.data.readers.tokenizing import rows as csv_rows
 from hansa.data.signature.alignment import align
 from hansa.data.signature.signature import describe
 from hansa.data.site.binding import Binding
@@ -37,7 +36,7 @@ DECIMAL = st.builds(lambda digits, places: float(f"{digits}e-{places}"), st.inte
 @example([[1.5, np.nan, -0.0], [0.1 + 0.2], [2.0]])
 @example([[1e9], [0.001], [np.inf, 1e308, 5e-324]])
 def test_column_keeps_every_bit_through_the_cache(blocks):
-    builder = large_csv._NumberColumnBuilder(limits.LONG_TABLE_ROWS)
+    builder = csv_rows._NumberColumnBuilder(limits.LONG_TABLE_ROWS)
     for block in blocks:
         builder.extend(np.array(block))
 
@@ -51,8 +50,7 @@ def test_column_keeps_every_bit_through_the_cache(blocks):
 @pytest.fixture
 def short_and_long(monkeypatch):
     """Return a function that calls another twice: with tables that count as short, and then as long."""
-    monkeypatch.setattr(csv_reader, "_MIN_LARGE_BYTES", 1)
-    monkeypatch.setattr(csv_reader, "_HEAD_LINES", 10)
+    monkeypatch.setattr(csv_rows, "_MIN_LARGE_CHARS", 1)
 
     def call(function):
         short = function()

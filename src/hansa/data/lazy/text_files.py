@@ -15,8 +15,9 @@ from typing import IO, Any, Final, final
 
 from hansa.core.platforms import open_shared
 from hansa.data.read_context import WITHOUT_DP
-from hansa.data.readers.csv import CsvDialect, read_csv, read_decoded
+from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.detection.encoding import warn_of_guess
+from hansa.data.readers.tokenizing.text import read_decoded
 from hansa.errors import DataError
 
 Record = dict[str, Any]

@@ -1,64 +1,32 @@
 """A CSV reader for real-world exports: it detects compression, encoding and delimiter, and handles unnamed columns.
 
-The *reference parser* in this module decodes a whole file and splits it with :mod:`csv`. A large file is first offered
-to the streaming reader in :mod:`hansa.data.readers.tokenizing.large_csv`, which raises ``IrregularCsv`` for anything
-that it might read differently. The reference parser then reads the file from the start.
+The first lines tell the file's layout and its header. PyArrow then parses the rows, in :mod:`hansa.data.readers.tokenizing`.
 """
 
 from __future__ import annotations
 
-import codecs
 import csv
-import io
-import re
-from array import array
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Collection, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
-from itertools import chain, islice
+from itertools import islice, tee
 from pathlib import Path
-from typing import Final, NamedTuple, final
-from unicodedata import normalize
-
-import numpy as np
+from typing import NamedTuple, final
 
 from hansa.core.csv_output import unescape_cell
 from hansa.core.table.spelling import fold
-from hansa.core.tensor import Array
 from hansa.data.read_context import ReadContext
 from hansa.data.readers import limits
-from hansa.data.readers.detection.encoding import Guess, detect_utf16, guess_code_page, is_utf8
+from hansa.data.readers.detection.encoding import Guess, guess_encoding
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.layout import detect_layout, iter_rows
 from hansa.data.readers.raw_table import FileLayout, RawTable, make_empty_table
 from hansa.data.readers.row_origins import RowOrigins
-from hansa.data.readers.string_column import StringColumn
-from hansa.data.readers.tokenizing import IrregularCsv
-from hansa.data.readers.tokenizing.decompression import iter_decompressed, iter_line_chunks
+from hansa.data.readers.tokenizing.decompression import iter_decompressed
+from hansa.data.readers.tokenizing.fields import RaggedRow
+from hansa.data.readers.tokenizing.rows import read_rows
+from hansa.data.readers.tokenizing.text import CsvBody, WrongEncoding, iter_lines
 from hansa.errors import DataError
-
-_FIELDS_PER_CHUNK: Final = 1 << 16
-"""The number of fields materialized as Python strings at a time, for tables of up to a thousand columns."""
-_CHARS_PER_CHUNK: Final = 1 << 20
-"""The number of characters split into lines at a time."""
-_BOMS: Final = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
-_HEAD_LINES: Final = 1200
-"""The number of lines from which a large file's encoding and layout are detected."""
-_SAMPLE_ROWS: Final = 32
-"""The number of a large file's first rows that the reference parser reads, including the header."""
-_MIN_LARGE_BYTES: Final = 1 << 20
-"""Below this size, the reference parser takes only a few hundredths of a second, and saves the import of PyArrow.
-
-The data version hashes the numbers of a streamed column, but the text of a small file. A change of this threshold, or of
-``_HEAD_LINES``, would therefore void owners' approvals.
-"""
-_TAR_MAGIC_POSITION: Final = slice(257, 262)
 
 
 @final
@@ -69,7 +37,7 @@ class CsvDialect:
     Args:
         header: the column names, if the file has no header row.
         delimiter: the field separator, or a name such as ``tab``; empty detects it from the first lines.
-        encoding: a Python codec name; empty follows the byte-order mark, or else detects it.
+        encoding: a Python codec name; a byte-order mark overrides it. If empty, it is UTF-8 or is guessed.
         skiprows: the number of lines to skip before the table; 0 detects the header.
     """
 
@@ -80,244 +48,102 @@ class CsvDialect:
 
 
 def read_csv(
-    path: Path,
-    layout: CsvDialect,
-    context: ReadContext,
-    *,
-    wanted: Collection[str] = (),
-    known_words: Mapping[str, int] | None = None,
-    only: Collection[str] = (),
+    path: Path, layout: CsvDialect, context: ReadContext, *, wanted: Collection[str] = (), only: Collection[str] = ()
 ) -> RawTable:
     """Read one CSV file, detecting gzip, bzip2, xz or zip compression from its magic bytes.
 
-    ``wanted`` lists columns that the header is known to have, which tells it from notes above it. ``known_words`` help to
-    guess a code page; the caller passes the table to :func:`~hansa.data.readers.detection.encoding.warn_of_guess`. If ``only`` lists
-    folded names, a large file's other columns are :class:`~hansa.data.readers.cells.typed.SampledCells`.
+    ``wanted`` lists columns that the header is known to have, which tells it from notes above it. If ``only`` lists folded
+    names, a large file's other columns are :class:`~hansa.data.readers.cells.typed.SampledCells`. The caller passes the table
+    to :func:`~hansa.data.readers.detection.encoding.warn_of_guess`.
 
     Raises:
         DataError: the file is empty or not text, exceeds a limit, or has a line with the wrong number of fields.
     """
     limits.apply_field_limit()
-    with suppress(IrregularCsv):
-        return _read_large(path, layout, wanted, known_words, only, context)
-
-    raw = b"".join(iter_line_chunks(path))
-    guess = _infer_encoding(raw, path, layout, known_words)
-    dialect = replace(layout, encoding=layout.encoding or guess.codec)
-    text = _decode(raw, path, dialect.encoding)
-    del raw
-
-    table, _ = _parse_text(text, path, dialect, guess, wanted, context)
-    return table
-
-
-def _infer_encoding(head: bytes, path: Path, dialect: CsvDialect, known_words: Mapping[str, int] | None) -> Guess:
-    """Return the encoding of a file that starts with ``head``; none if the options or a byte-order mark name it."""
-    if dialect.encoding or _find_bom_codec(head):
-        return Guess()
-
-    utf16 = detect_utf16(head)
-    if utf16 or is_utf8(head):
-        return Guess(utf16)
-
-    # The words may come from beyond the head, so that both parsers make the same guess.
-    with closing(iter_line_chunks(path)) as chunks:
-        return guess_code_page(chunks, known_words or {})
-
-
-def _parse_text(
-    text: str,
-    path: Path,
-    dialect: CsvDialect,
-    guess: Guess,
-    wanted: Collection[str],
-    context: ReadContext,
-    max_rows: int | None = None,
-) -> tuple[RawTable, str]:
-    """Parse a file or its first rows with the reference parser, and return the table and its delimiter."""
-    # Split lines lazily: a list of millions of lines takes several times the memory of the text.
-    delimiter, skipped = detect_layout(
-        _iter_lines(text), path, dialect.delimiter, dialect.skiprows, dialect.header, wanted
-    )
     try:
-        rows = iter_rows(islice(_iter_lines(text), skipped, None), delimiter, skipped)
-        layout = FileLayout(delimiter, guess.codec, skipped, encoding_doubt=guess.doubt)
-        table = _transpose_rows(islice(rows, max_rows), dialect.header, path, layout, context)
-    except csv.Error as error:
-        message = f"{path} cannot be read as CSV: {error}"
-        if "limit" in str(error):  # the csv module's error for a field that is too long
-            message += "; close its quote, or raise the environment variable HANSA_MAX_FIELD_LENGTH"
-        raise DataError(message) from error
+        return _read_table(path, layout, Guess(), wanted, only, context)
+    except WrongEncoding:
+        guess = Guess() if layout.encoding else guess_encoding(iter_decompressed(path))
+        if not guess.codec:
+            raise
 
-    return table, delimiter
+    return _read_table(path, replace(layout, encoding=guess.codec), guess, wanted, only, context)
 
 
-def _read_large(
-    path: Path,
-    dialect: CsvDialect,
-    wanted: Collection[str],
-    known_words: Mapping[str, int] | None,
-    only: Collection[str],
-    context: ReadContext,
-) -> RawTable:
-    """Read a file's first lines with the reference parser, and then stream all its rows in the same layout.
+class _Head(NamedTuple):
+    """What a file's first lines tell.
 
-    Raises:
-        IrregularCsv: the file is small, or needs the reference parser throughout.
+    Args:
+        delimiter: the field separator.
+        lines_above: the number of lines above the header.
+        header_end: the header's last line; for a file without a header, ``lines_above``.
+        names: the header's cells.
+        first_row: the fields of the first row below it; empty if there is none.
     """
-    raw = _read_head(path, dialect.skiprows + _HEAD_LINES)
 
-    from hansa.data.readers.tokenizing.large_csv import CsvBody, read_body  # a small file does not get this far
-
-    guess = _infer_encoding(raw, path, dialect, known_words)
-    dialect = replace(dialect, encoding=dialect.encoding or guess.codec)
-    try:
-        text = _decode(raw, path, dialect.encoding)
-        head, delimiter = _parse_text(text, path, dialect, guess, wanted, context, _SAMPLE_ROWS)
-        if head.layouts[0].is_empty:
-            raise IrregularCsv
-
-        # The streaming reader starts at the first row of data, and takes its width from that row.
-        skipped = int(head.origins.number[0]) - 1
-        body_lines = islice(_iter_lines(text), skipped, None)
-        _, first_row = next(iter_rows(body_lines, delimiter, 0))
-    except DataError, csv.Error, StopIteration:
-        raise IrregularCsv from None
-
-    # If the first row spans several lines, ``skipped`` points into it. A line that the sample skips below that row may
-    # only have seemed to be a footer.
-    sample = [list(cells) for cells in head.columns.values()]
-    starts_at_first_row = [text.strip() for text in first_row[: len(sample)]] == [cells[0] for cells in sample]
-    if not starts_at_first_row or any(line > skipped for line in head.layouts[0].skipped_lines):
-        raise IrregularCsv
-
-    codec = _choose_codec(raw, dialect.encoding)
-    del raw, text, body_lines  # the first lines of a wide table take many megabytes
-
-    body = CsvBody(path=path, encoding=codec, delimiter=delimiter, skipped=skipped, width=len(first_row))
-    spellings = [{fold(name), fold(unescape_cell(name))} for name in head.columns]
-    unneeded = {column for column, names in enumerate(spellings) if only and names.isdisjoint(only)}
-    columns, lines = read_body(body, sample, unneeded)
-    _require_same_rows(head, columns, lines)
-
-    origins = RowOrigins.of(head.origins.files[0], lines)
-    return replace(head, columns=dict(zip(head.columns, columns, strict=False)), origins=origins)
+    delimiter: str
+    lines_above: int
+    header_end: int
+    names: list[str]
+    first_row: list[str]
 
 
-def _require_same_rows(head: RawTable, columns: Sequence[Sequence[str]], lines: Array) -> None:
-    """Raise ``IrregularCsv`` unless the streamed columns and line numbers are what the reference parser would give."""
-    from hansa.data.readers.tokenizing.large_csv import find_blank_rows
-
-    finds_same_rows = np.array_equal(lines[: len(head.origins)], head.origins.number)
-    if not finds_same_rows or len(find_blank_rows(columns)):
-        raise IrregularCsv
-
-    unnamed_columns = columns[len(head.columns) :]  # these follow a trailing delimiter, and must be empty
-    if any(any(cells) for cells in unnamed_columns):
-        raise IrregularCsv
-
-
-def _read_head(path: Path, lines: int) -> bytes:
-    """Return a large file's first lines, ending outside quotes if possible.
-
-    Raises:
-        IrregularCsv: the file is too small or too short to be worth streaming.
-    """
-    head: list[bytes] = []
-    size = 0
-    line_ends: list[int] = []
-    with closing(iter_line_chunks(path)) as chunks:
-        for chunk in chunks:
-            breaks = islice(re.finditer(b"\n", chunk), lines + 1 - len(line_ends))
-            line_ends += [size + match.end() for match in breaks]
-            head.append(chunk)
-            size += len(chunk)
-            if len(line_ends) > lines and size >= _MIN_LARGE_BYTES:
-                break
-        else:
-            raise IrregularCsv
-
-    from hansa.data.readers.tokenizing.large_csv import find_block_end
-
-    data = b"".join(head)
-    head.clear()
-    return data[: find_block_end(data, line_ends[lines - 1])]
-
-
-def read_decoded(path: Path, encoding: str) -> str:
-    """Return a file's text, decompressed; an empty ``encoding`` follows the byte-order mark, or else uses UTF-8."""
-    return _decode(b"".join(iter_decompressed(path)), path, encoding)
-
-
-def _iter_lines(text: str) -> Iterator[str]:
-    """Yield lines with their terminators, which may be LF, CRLF or CR."""
-    start = 0
-    while start < len(text):
-        newline = text.find("\n", start + _CHARS_PER_CHUNK)
-        end = len(text) if newline < 0 else newline + 1
-        yield from io.StringIO(text[start:end], newline="")
-        start = end
-
-
-class _RaggedRow(NamedTuple):
-    """A row whose number of fields differs from the header's. ``used_fields`` does not count trailing blank ones."""
-
-    line: int
-    fields: int
-    used_fields: int
-
-
-def _transpose_rows(
-    rows: Iterator[tuple[int, list[str]]], header: Sequence[str], path: Path, layout: FileLayout, context: ReadContext
+def _read_table(
+    path: Path, dialect: CsvDialect, guess: Guess, wanted: Collection[str], only: Collection[str], context: ReadContext
 ) -> RawTable:
-    """Transpose (line number, fields) pairs into a table. The first row is the header unless ``header`` is given."""
-    names = list(header)
-    if not names:
-        _, header_fields = next(rows, (0, []))
-        names = [name.strip() for name in header_fields]
+    """Read a file whose encoding is settled."""
+    head = _read_head(path, dialect, wanted)
+    if not head.first_row:
+        return make_empty_table(head.names, str(path), context)
 
-    first_row = next(rows, None)
-    if first_row is None:
-        return make_empty_table(names, str(path), context)
-
-    # R writes row names as a first column without a header.
-    _, first_fields = first_row
-    has_extra_field = len(first_fields) == len(names) + 1 and first_fields[-1].strip()
-    if not header and len(names) > 1 and has_extra_field:
-        names.insert(0, "")
-
+    names = _name_fields(head, has_header_row=not dialect.header)
     limits.check_columns(path, len(names))
-    columns, line_numbers, ragged = _collect_columns(chain([first_row], rows), len(names))
+
+    spellings = {column: {fold(name), fold(unescape_cell(name))} for column, name in enumerate(names) if name}
+    unneeded = {column for column in spellings if only and spellings[column].isdisjoint(only)}
+    body = CsvBody(path, dialect.encoding, head.delimiter, skipped=head.header_end, width=len(names))
+    columns, lines, ragged = read_rows(body, unneeded)
     names = _validate_header(names, columns, ragged, path)
 
-    origins = RowOrigins.of(f"{path.name}, line", line_numbers)
+    origins = RowOrigins.of(f"{path.name}, line", lines)
+    layout = FileLayout(head.delimiter, guess.codec, head.lines_above, encoding_doubt=guess.doubt)
     table = RawTable(dict(zip(names, columns, strict=False)), origins, (get_stem(path),), (layout,))
     return _drop_ragged_rows(table, ragged, path)
 
 
-def _collect_columns(
-    rows: Iterator[tuple[int, list[str]]], width: int
-) -> tuple[list[StringColumn], Sequence[int], list[_RaggedRow]]:
-    """Return the columns, each row's line number, and the ragged rows, which are padded or cut to ``width``."""
-    columns = [StringColumn() for _ in range(width)]
-    line_numbers = array("I")
-    ragged: list[_RaggedRow] = []
+def _read_head(path: Path, dialect: CsvDialect, wanted: Collection[str]) -> _Head:
+    """Detect a file's layout, and read its header."""
+    with closing(iter_lines(path, dialect.encoding)) as file:
+        sampled_lines, lines = tee(file)
+        delimiter, above = detect_layout(
+            sampled_lines, path, dialect.delimiter, dialect.skiprows, dialect.header, wanted
+        )
 
-    rows_per_chunk = max(_FIELDS_PER_CHUNK // width, 64)
-    while chunk := list(islice(rows, rows_per_chunk)):
-        lines, records = zip(*chunk, strict=True)
-        line_numbers.extend(lines)
-        if set(map(len, records)) != {width}:
-            ragged += [_RaggedRow(line, len(row), _count_used_fields(row)) for line, row in chunk if len(row) != width]
-            records = tuple(row + [""] * (width - len(row)) for row in records)
+        try:
+            rows = iter_rows(islice(lines, above, None), delimiter, above)
+            header_end, names = (above, list(dialect.header)) if dialect.header else next(rows, (above, []))
+            _, first_row = next(rows, (0, []))
+        except csv.Error as error:
+            message = f"{path} cannot be read as CSV: {error}"
+            if "limit" in str(error):  # the csv module's error for a field that is too long
+                message += "; close its quote, or raise the environment variable HANSA_MAX_FIELD_LENGTH"
+            raise DataError(message) from error
 
-        for column, cells in zip(columns, zip(*records, strict=False), strict=False):
-            column.extend(map(str.strip, cells))
-
-    return columns, line_numbers, ragged
+    return _Head(delimiter, above, header_end, [name.strip() for name in names], first_row)
 
 
-def _drop_ragged_rows(table: RawTable, ragged: Sequence[_RaggedRow], path: Path) -> RawTable:
+def _name_fields(head: _Head, *, has_header_row: bool) -> list[str]:
+    """Return a name for each field of a row. Those of an index, and those after a trailing delimiter, are empty."""
+    surplus = head.first_row[len(head.names) :]
+    if not "".join(surplus).strip():
+        return head.names + [""] * len(surplus)
+
+    # R writes row names as a first column without a header.
+    has_row_names = has_header_row and len(head.names) > 1 and len(surplus) == 1
+    return ["", *head.names] if has_row_names else list(head.names)
+
+
+def _drop_ragged_rows(table: RawTable, ragged: Sequence[RaggedRow], path: Path) -> RawTable:
     """Drop the rows of the wrong width that are notes or comments, and raise an error for any other."""
     width = len(table.columns)
 
@@ -338,13 +164,8 @@ def _drop_ragged_rows(table: RawTable, ragged: Sequence[_RaggedRow], path: Path)
     return table
 
 
-def _count_used_fields(row: Sequence[str]) -> int:
-    """Return the number of fields up to the last one that is not blank."""
-    return max((index + 1 for index, text in enumerate(row) if text.strip()), default=0)
-
-
 def _validate_header(
-    names: list[str], columns: Sequence[Sequence[str]], ragged: Sequence[_RaggedRow], path: Path
+    names: list[str], columns: Sequence[Sequence[str]], ragged: Sequence[RaggedRow], path: Path
 ) -> list[str]:
     """Remove the trailing blank columns from ``names``, check that the others are named and distinct, and return them."""
     # Trailing delimiters leave last columns that have neither a name nor values.
@@ -364,56 +185,6 @@ def _validate_header(
             )
         earlier_names.add(name)
     return names
-
-
-def _choose_codec(raw: bytes, encoding: str) -> str:
-    """Return the given encoding, else the one that the byte-order mark names, and else UTF-8."""
-    return encoding or _find_bom_codec(raw) or "utf-8"
-
-
-def _find_bom_codec(raw: bytes) -> str:
-    """Return the codec that the byte-order mark names, or an empty string if there is no mark."""
-    for bom, codec in _BOMS:
-        if raw.startswith(bom):
-            return codec
-    return ""
-
-
-def _decode(raw: bytes, path: Path, encoding: str) -> str:
-    """Return a file's bytes as text in NFC, without a byte-order mark.
-
-    Raises:
-        DataError: they are not text in this encoding.
-    """
-    if raw[_TAR_MAGIC_POSITION] == b"ustar":
-        raise DataError(f"{path} is a tar archive; extract it and load its files")
-
-    # NUL is valid UTF-8, but usually means UTF-16 without a byte-order mark. It is looked for before decoding too,
-    # because such a file may also fail to decode, and this error helps more.
-    codec_name = _choose_codec(raw, encoding)
-    nul_error = DataError(
-        f"{path} cannot be read as text: it holds NUL characters; try encoding=utf-16-le, or save it as UTF-8"
-    )
-    if codec_name == "utf-8" and b"\0" in raw:
-        raise nul_error
-
-    try:
-        text = raw.decode(codec_name)
-    except LookupError as error:
-        raise DataError(f"{path}: unknown encoding '{encoding}'; try utf-8, cp1252 or latin-1") from error
-    except UnicodeError as error:
-        start = error.start if isinstance(error, UnicodeDecodeError) else 0
-        line = len(raw[: start + 1].splitlines())
-        raise DataError(
-            f"{path} cannot be read as text: line {line} is not {codec_name}; correct that line if the others are, "
-            "or else set the file's encoding, such as encoding=cp1252 for Western European Windows"
-        ) from error
-
-    if "\0" in text:
-        raise nul_error
-
-    # Normalize to NFC: otherwise a decomposed é at one party would make the same word a different category.
-    return normalize("NFC", text.removeprefix("\ufeff"))
 
 
 def get_stem(path: Path) -> str:

@@ -57,9 +57,14 @@ def get_max_line_length() -> int:
     return get_limit("HANSA_MAX_LINE_LENGTH", 1 << 26)
 
 
+def get_max_field_length() -> int:
+    """Return the maximum number of characters in a field of a CSV file."""
+    return get_limit("HANSA_MAX_FIELD_LENGTH", csv.field_size_limit())
+
+
 def apply_field_limit() -> None:
-    """Set the field limit of :mod:`csv`, which is global, if the environment has one."""
-    csv.field_size_limit(min(get_limit("HANSA_MAX_FIELD_LENGTH", csv.field_size_limit()), 2**31 - 1))
+    """Set the global field limit of :mod:`csv`, with which a file's layout is detected, if the environment has one."""
+    csv.field_size_limit(min(get_max_field_length(), 2**31 - 1))
 
 
 def get_memory_limit() -> int:

@@ -14,9 +14,9 @@ import pytest
 
 from hansa.data.forms import convert_form
 from hansa.data.read_context import WITHOUT_DP
-from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.formats import files
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.tokenizing import rows as csv_rows
 from hansa.data.site.request import DataRequest
 from hansa.deployment.wire.data_version import VersionCheck
 from hansa.deployment.worker.data import cache_folder
@@ -235,7 +235,7 @@ def test_changed_part_of_a_parquet_folder_is_noticed(node, tmp_path):
 
 @pytest.mark.slow
 def test_spelling_of_numbers_is_parsed_once_when_a_run_needs_it(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(csv_reader, "_MIN_LARGE_BYTES", 0)
+    monkeypatch.setattr(csv_rows, "_MIN_LARGE_CHARS", 0)
     codes = [f"{number}.50" for number in range(3000)]
     path = tmp_path / "codes.csv"
     path.write_text("code,age\n" + "".join(f"{code},40\n" for code in codes))
@@ -251,7 +251,7 @@ def test_spelling_of_numbers_is_parsed_once_when_a_run_needs_it(node, tmp_path, 
 
 
 def test_ids_of_a_large_file_are_reused(node, tmp_path, monkeypatch):
-    monkeypatch.setattr(csv_reader, "_MIN_LARGE_BYTES", 0)
+    monkeypatch.setattr(csv_rows, "_MIN_LARGE_CHARS", 0)
     ids = [f"Zoë-{number}" for number in range(2000)]
     path = tmp_path / "ids.csv"
     path.write_text("id,age\n" + "".join(f"{text},40\n" for text in ids), encoding="utf-8")

@@ -6,7 +6,8 @@ Arrays are therefore converted by their buffers.
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from collections.abc import Sequence
+from typing import Any, Final, TypeAlias
 
 import numpy as np
 
@@ -14,6 +15,8 @@ from hansa.core.tensor import Array
 
 ArrowStrings: TypeAlias = Any
 """A ``pyarrow.LargeStringArray``. PyArrow has no type annotations."""
+_WHITE_SPACE: Final = "".join(filter(str.isspace, map(chr, range(0x3001))))
+"""What ``str.strip`` removes. The last such character is the ideographic space, U+3000."""
 
 
 def compute(kernel: str, *arguments: Any, **options: Any) -> Any:
@@ -28,6 +31,19 @@ def build_strings(octets: Array | bytes, offsets: Array) -> ArrowStrings:
     import pyarrow as pa
 
     return pa.LargeStringArray.from_buffers(len(offsets) - 1, pa.py_buffer(offsets), pa.py_buffer(octets))
+
+
+def convert_strings(texts: Sequence[str]) -> ArrowStrings:
+    """Return Python's strings as an Arrow array."""
+    encoded = [text.encode() for text in texts]
+    return build_strings(b"".join(encoded), np.cumsum([0, *map(len, encoded)], dtype=np.int64))
+
+
+def strip_strings(texts: ArrowStrings) -> ArrowStrings:
+    """Return the strings without the white space at their ends."""
+    octets, _ = view_buffers(texts)
+    may_have_spaces = octets.view(np.int8).min(initial=127) <= ord(" ")  # the bytes beyond ASCII are negative
+    return compute("utf8_trim", texts, _WHITE_SPACE) if may_have_spaces else texts
 
 
 def concatenate_strings(parts: list[ArrowStrings]) -> ArrowStrings:
@@ -88,4 +104,6 @@ def parse_floats(texts: ArrowStrings, mask: Array) -> Array:
     dtype = "int64" if are_digits and measure_longest(texts) <= 15 else "float64"
 
     parsed = compute("cast", masked, dtype)
-    return np.where(mask, np.frombuffer(parsed.buffers()[1], dtype, len(texts)), np.nan)
+    numbers = np.require(np.frombuffer(parsed.buffers()[1], dtype, len(texts)), np.float64, "W")
+    numbers[np.flatnonzero(~mask)] = np.nan
+    return numbers

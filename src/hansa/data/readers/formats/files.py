@@ -22,7 +22,6 @@ from hansa.data.readers.detection.encoding import warn_of_guess
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.names import match_columns
 from hansa.data.readers.formats.sniffing import sniff_scheme
-from hansa.data.readers.known_words import list_known_words
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
@@ -42,22 +41,12 @@ _UNSET_VALUES: Final = ("", 0, (), "auto")
 """The defaults of the readers' options, which do not count as set."""
 
 
-def _read_csv(
-    path: Path,
-    options: TableOptions,
-    context: ReadContext,
-    layout: CsvDialect | None = None,
-    other_tables: Sequence[RawTable] = (),
-) -> RawTable:
+def _read_csv(path: Path, options: TableOptions, context: ReadContext, layout: CsvDialect | None = None) -> RawTable:
     """Read a CSV file, and undo the formula guard of Hansa's own output in names, ids and categories.
 
-    The guard is a leading apostrophe, which keeps a spreadsheet from running a cell as a formula. The words of
-    ``other_tables`` help to guess a code page.
+    The guard is a leading apostrophe, which keeps a spreadsheet from running a cell as a formula.
     """
-    known_words = list_known_words(options, context, other_tables)
-    read = partial(
-        read_csv, path, layout or CsvDialect(), context, wanted=list_named_columns(options), known_words=known_words
-    )
+    read = partial(read_csv, path, layout or CsvDialect(), context, wanted=list_named_columns(options))
     try:
         table = drop_extra_rows(read(only=context.linked_columns or ()))
     except SkippedCellNeeded:
@@ -162,11 +151,7 @@ def read_files(
         if file_format != "libsvm":
             (tables[index],) = _read_format([paths[index]], options, file_format, get_options(file_format), context)
 
-    # A guess of a code page is made again with the words of the files whose encoding is certain.
-    certain = [table for table in tables.values() if not table.layouts[0].encoding_doubt]
     for index, path in enumerate(paths):
-        if certain and formats[index] == "csv" and tables[index].layouts[0].encoding_doubt:
-            tables[index] = _read_csv(path, options, context, other_tables=certain, **get_options("csv"))
         warn_of_guess(tables[index], path)
 
     return [tables[index] for index in range(len(paths))]

@@ -11,12 +11,12 @@ from typing import Any
 
 from hansa.config.text_files import explain_syntax_error
 from hansa.data.read_context import ReadContext
-from hansa.data.readers.csv import read_decoded
 from hansa.data.readers.flattening import drop_unmapped, flatten_values
 from hansa.data.readers.formats.columns import build_table, check_dense_size, get_stem
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.tokenizing.text import read_decoded
 from hansa.errors import DataError
 
 _ROWS_PER_SIZE_CHECK = 1024

@@ -13,11 +13,11 @@ import numpy as np
 
 from hansa.data.option_values import parse_count, parse_flag
 from hansa.data.read_context import ReadContext
-from hansa.data.readers.csv import read_decoded
 from hansa.data.readers.formats.columns import build_table, check_dense_size, get_stem
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.tokenizing.text import read_decoded
 from hansa.errors import DataError
 
 LABEL: Final = "label"

@@ -23,10 +23,9 @@ from hansa.data.read_context import ReadContext
 from hansa.data.readers import limits
 from hansa.data.readers.cells.typed import attach_labels, format_cell
 from hansa.data.readers.detection.categories import match_names
-from hansa.data.readers.detection.encoding import Guess, guess_code_page
+from hansa.data.readers.detection.encoding import Guess, guess_encoding
 from hansa.data.readers.formats.columns import build_table, import_library
 from hansa.data.readers.formats.time_formats import TimeFormat, classify_format, convert_counts, strip_width
-from hansa.data.readers.known_words import list_known_words
 from hansa.data.readers.raw_table import FileLayout, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_evidence import list_named_columns
@@ -82,7 +81,7 @@ def read_statistics_file(
     use_labels = None if value_labels == "auto" else parse_flag("value_labels", value_labels)
 
     try:
-        columns, metadata, guess = _read_decoded(pyreadstat, path, scheme, encoding, options, context)
+        columns, metadata, guess = _read_decoded(pyreadstat, path, scheme, encoding)
         labels = dict(metadata.variable_value_labels)
         if catalog:
             _, catalog_metadata = _call_reader(
@@ -130,9 +129,7 @@ def read_statistics_file(
     return replace(table, layouts=[FileLayout(encoding=guess.codec, encoding_doubt=guess.doubt)])
 
 
-def _read_decoded(
-    pyreadstat: Any, path: Path, scheme: str, encoding: str, options: TableOptions, context: ReadContext
-) -> tuple[dict[str, Any], Any, Guess]:
+def _read_decoded(pyreadstat: Any, path: Path, scheme: str, encoding: str) -> tuple[dict[str, Any], Any, Guess]:
     """Return a file's columns and metadata, and the code page that was guessed if neither it nor the options name one."""
     with open_shared(path) as file:
         head = file.read(64)
@@ -147,7 +144,7 @@ def _read_decoded(
         return columns, metadata, Guess()
 
     del columns
-    guess = guess_code_page([raw], list_known_words(options, context))
+    guess = guess_encoding([raw])
     return *read(guess.codec or "utf-8"), guess
 
 

@@ -1,5 +1,1 @@
-"""Streaming decompression, and block-wise tokenizing of large CSV files."""
-
-
-class IrregularCsv(Exception):
-    """The file needs the reference parser, which either reads it or explains what is wrong."""
+"""The steps from a CSV file's bytes to its columns: decompression, text, fields and rows."""

@@ -8,7 +8,8 @@ A table's data version depends on which of its columns are plain, so a change of
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import batched
 from typing import Final
 
 import numpy as np
@@ -24,19 +25,29 @@ from hansa.data.readers.cells.arrow_strings import (
 )
 from hansa.data.readers.value_format import MISSING
 
-MAX_PLAIN: Final = 1e15
+_MAX_PLAIN: Final = 1e15
+_FIELDS_PER_TILE: Final = 1 << 15
+"""How many numbers are parsed in one call: enough to outweigh the call's overhead, and few enough for the CPU cache."""
 _LEADING_ZERO: Final = re.compile(r"\n0[^.\n]")
 _SCIENTIFIC_ZERO: Final = re.compile(r"0[eE][-+][0-9]{2}")
 """R writes 0e+00 among small numbers. Its zero is not the leading zero of a code."""
 _NAN_FOR_MISSING: Final = dict.fromkeys(MISSING, "nan")
 
 
-def parse_plain_columns(columns: list[ArrowStrings]) -> list[Array | None]:
-    """Parse columns of equal length. Missing values are NaN, and a column that is not plain is None."""
-    values = _parse_plain_fields(concatenate_strings(columns))
-    if values is None:
-        return list(map(_parse_plain_fields, columns))
-    return list(values.reshape(len(columns), -1))
+def parse_plain_columns(columns: Mapping[int, ArrowStrings]) -> dict[int, Array]:
+    """Return the values of the plain ones among columns of equal length, with NaN for missing values."""
+    rows = max(map(len, columns.values()), default=0)
+    columns_per_tile = max(1, _FIELDS_PER_TILE // max(rows, 1))
+
+    numbers: dict[int, Array | None] = {}
+    for tile in batched(columns, columns_per_tile, strict=False):
+        values = _parse_plain_fields(concatenate_strings([columns[column] for column in tile]))
+        if values is not None:
+            numbers.update(zip(tile, values.reshape(len(tile), rows), strict=True))
+        elif len(tile) > 1:
+            numbers.update((column, _parse_plain_fields(columns[column])) for column in tile)
+
+    return {column: values for column, values in numbers.items() if values is not None}
 
 
 def _parse_plain_fields(fields: ArrowStrings) -> Array | None:
@@ -46,14 +57,14 @@ def _parse_plain_fields(fields: ArrowStrings) -> Array | None:
     except ValueError:
         return None
 
-    if (np.abs(values) >= MAX_PLAIN).any():
+    if np.fmin.reduce(values, initial=0) <= -_MAX_PLAIN or np.fmax.reduce(values, initial=0) >= _MAX_PLAIN:
         return None
     if is_usual.all():
         return values
 
     # The other fields are left to float. They are mostly a few markers of missing values, which are parsed once each.
     texts, codes = encode_dictionary(select_strings(fields, ~is_usual))
-    numbers = parse_plain_texts(["0" if _SCIENTIFIC_ZERO.fullmatch(text) else text for text in texts])
+    numbers = _parse_plain_texts(["0" if _SCIENTIFIC_ZERO.fullmatch(text) else text for text in texts])
     if numbers is None:
         return None
 
@@ -71,19 +82,21 @@ def _find_usual_numbers(fields: ArrowStrings) -> Array:
         return np.zeros(len(fields), bool)
 
     starts, ends = offsets[:-1], offsets[1:]
-    lengths = ends - starts
     first = octets.take(starts, mode="clip")
-    second = octets.take(starts + 1, mode="clip")
     last = octets.take(ends - 1, mode="clip")
 
     begins_like_number = (first >= ord("-")) & (first <= ord("9"))  # this range includes the point
     ends_with_digit = (last >= ord("0")) & (last <= ord("9"))
-    has_leading_zero = (first == ord("0")) & (lengths > 1) & (second != ord("."))
-    is_usual: Array = (lengths > 0) & begins_like_number & ends_with_digit & ~has_leading_zero
+    is_usual: Array = (starts < ends) & begins_like_number & ends_with_digit
+
+    zeros = np.flatnonzero(first == ord("0"))
+    after_zero = starts.take(zeros) + 1
+    has_leading_zero = (after_zero < ends.take(zeros)) & (octets.take(after_zero, mode="clip") != ord("."))
+    is_usual[zeros[has_leading_zero]] = False
     return is_usual
 
 
-def parse_plain_texts(texts: Sequence[str]) -> Array | None:
+def _parse_plain_texts(texts: Sequence[str]) -> Array | None:
     """Parse fields with ``float``, or return None if they are not plain."""
     cells = list(map(str.strip, texts))
     joined = "\n" + "\n".join(cells)
@@ -99,15 +112,5 @@ def parse_plain_texts(texts: Sequence[str]) -> Array | None:
         return None
 
     n_missing = sum(cells[row] in MISSING for row in np.flatnonzero(np.isnan(numbers)).tolist())
-    n_small = np.count_nonzero(np.abs(numbers) < MAX_PLAIN)  # false for NaN
+    n_small = np.count_nonzero(np.abs(numbers) < _MAX_PLAIN)  # false for NaN
     return numbers if n_small + n_missing == len(numbers) else None
-
-
-def find_missing_markers(fields: ArrowStrings, values: Array) -> frozenset[str]:
-    """Return the missing-value markers that a plain column uses, given its fields and their values."""
-    is_missing = np.isnan(values)
-    if not is_missing.any():
-        return frozenset()
-
-    texts, _ = encode_dictionary(select_strings(fields, is_missing))
-    return MISSING.intersection(texts)

@@ -12,15 +12,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, final
 
-import numpy as np
-
 from hansa.data.readers.cells.arrow_strings import (
     ArrowStrings,
     compute,
     concatenate_strings,
     encode_dictionary,
     measure_longest,
-    view_buffers,
+    strip_strings,
 )
 from hansa.data.readers.cells.byte_strings import MAX_BYTES, from_arrow
 from hansa.data.readers.cells.typed import ByteCells, DictionaryCells, concatenate_cells
@@ -31,15 +29,11 @@ _ROWS_PER_PART: Final = 1 << 15
 _SAMPLE_ROWS: Final = 1024
 _MAX_SAMPLED_CATEGORIES: Final = 256
 """A column is taken for categories if its sample has at most this many distinct cells."""
-_WHITE_SPACE: Final = "".join(filter(str.isspace, map(chr, range(0x3001))))
-"""What ``str.strip`` removes. The last such character is the ideographic space, U+3000."""
 
 
 def copy_cells(fields: ArrowStrings) -> Sequence[str]:
     """Return fields as a column of stripped text, which does not keep their block in memory."""
-    octets, _ = view_buffers(fields)
-    may_have_spaces = octets.view(np.int8).min(initial=127) <= ord(" ")  # the bytes beyond ASCII are negative
-    stripped = compute("utf8_trim", fields, _WHITE_SPACE) if may_have_spaces else fields
+    stripped = strip_strings(fields)
     if measure_longest(stripped) <= MAX_BYTES:
         return ByteCells(from_arrow(stripped))
 
