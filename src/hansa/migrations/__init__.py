@@ -9,7 +9,7 @@ what is opened     modules
 plans, settings    :mod:`.settings_files`, :mod:`.stored_plan`
 a run folder       :mod:`.run_folder`, :mod:`.manifest`, :mod:`.statements`, :mod:`.round_notes`, :mod:`.answers`
 a checkpoint       :mod:`.interrupted_runs` and :mod:`.checkpoint` before 0.8.0, and :mod:`.protocol_messages` for 0.8.0
-a model file       :mod:`.model_file`, :mod:`.recipes`, :mod:`.claims`, :mod:`.lora`
+a model file       :mod:`.model_file`, :mod:`.recipes`, :mod:`.percentages`, :mod:`.claims`, :mod:`.lora`
 a home             :mod:`.home`
 a signed file      :mod:`.audit_log`, :mod:`.valuations` and :mod:`.encrypted_files`; a signature allows only reading
 =================  ===================================================================================================

@@ -18,7 +18,7 @@ from hansa.core.table.column import Column, ColumnKind
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.readers.detection.record import get_formats
-from hansa.data.readers.value_format import MISSING, NUMERIC_MISSING
+from hansa.data.readers.value_format import ABSENT_WORDS, MISSING
 from hansa.errors import DataError, join_names
 from hansa.starter.names import reduce_to_letters
 from hansa.starter.unique_texts import read_table
@@ -164,7 +164,7 @@ def _has_cell_as_name(column: SiteColumn) -> bool:
 
 def _has_word_above_numbers(column: SiteColumn) -> bool:
     is_word = column.name[:1].isalpha() and not any(map(str.isdigit, column.name))
-    is_marker = column.name in MISSING | NUMERIC_MISSING
+    is_marker = column.name in MISSING | ABSENT_WORDS
     return is_word and not is_marker and bool(column.kinds) and "string" not in column.kinds
 
 

@@ -24,9 +24,9 @@ def parse_column(values: list[str], categories: bool = False, **value_format: An
     [
         (["1", "2.5", "-3e2", "+.5", "−4"], {}, [1, 2.5, -300, 0.5, -4]),
         (["1", "", "?", "NA", "n/a", "<NA>", "#N/A", "NULL", "nan"], {}, [1] + [NAN] * 8),
-        (["1", ".", "-", "None", "unknown"], {}, [1] + [NAN] * 4),
+        (["1", ".", "-", "Missing", "unknown"], {}, [1] + [NAN] * 4),
         ([".", "-"], {}, [NAN, NAN]),
-        (["12%", "2.5%", ""], {}, [0.12, 0.025, NAN]),
+        (["12%", "2.5%", ""], {}, [12, 2.5, NAN]),
         (["1,5", "2,25", "3"], {"decimal": ","}, [1.5, 2.25, 3]),
         (["1.234,5", "2"], {"decimal": ",", "thousands": "."}, [1234.5, 2]),
         (["1,234,567", "12"], {"thousands": ","}, [1234567, 12]),
@@ -51,18 +51,19 @@ def parse_column(values: list[str], categories: bool = False, **value_format: An
         (["1.234,5", "2"], {"decimal": ","}, [1234.5, 2]),
         (["$8,600.00", "($5.00)", "-$1.00", "$(2.00)", "$ -", "7"], {}, [8600, -5, -1, -2, 0, 7]),
         (["1.234,50 €", "EUR 3", "12,50- €"], {}, [1234.5, 3, -12.5]),
-        (["(1,234.00)", "5"], {}, [-1234, 5]),
+        (["none", "1"], {"na_values": ("none",)}, [NAN, 1]),
+        (["2/1/70"], {"date_format": "%d/%m/%y"}, [1]),
         (["86 kg", "70.5KG", "0"], {}, [86, 70.5, 0]),
         ([f"{n} mL/min/1.73m2" for n in range(30)], {}, [*range(30)]),
         (["Fri Jan  2 12:00:00 1970"], {}, [1.5]),
         (["1 year", "2 years"], {}, [1, 2]),
         (["5.5 mmol/L", "6 mmol/l"], {}, [5.5, 6]),
-        (["12,5 %", "3 %"], {}, [0.125, 0.03]),
+        (["12,5 %", "3 %"], {}, [12.5, 3]),
         (["1,5", "-9,0"], {"na_values": ("-9",)}, [1.5, NAN]),
         (["13/01/1970", "01/02/1970", "."], {}, [12, 31, NAN]),
-        (["1/13/70 12:00 PM", "1/2/70 12:00 AM"], {}, [12.5, 1]),
+        (["1/13/1970 12:00 PM", "1/2/1970 12:00 AM"], {}, [12.5, 1]),
         (["01.01.1970", "02.02.1970"], {}, [0, 32]),
-        (["01FEB1970", "2-Feb-70", "Feb 3, 1970", "4th February 1970", "5. März 1970", "Feb-1970"], {}, [31, 32, 33, 34, 63, 31]),
+        (["01FEB1970", "2-Feb-1970", "Feb 3, 1970", "4th February 1970", "5. März 1970", "Feb-1970"], {}, [31, 32, 33, 34, 63, 31]),
         (["02JAN1970:06:00:00", "Fri, 02 Jan 1970 12:00:00 GMT", "1970-01-02T00:00:00-06:00"], {}, [1.25, 1.5, 1.25]),
         ([f"{hour}:30" for hour in range(24)], {}, [hour + 0.5 for hour in range(24)]),
     ],
@@ -98,8 +99,6 @@ def test_categories_keep_their_identity(values: list[str], declared: bool, expec
 
 
 def test_doubtful_readings_are_reported() -> None:
-    with pytest.warns(UserWarning, match="'1-Feb-55' .* is read as 1 February 1955"):
-        parse_column(["1-Feb-55"])
     with pytest.warns(UserWarning, match="'02134' .* looks like a code; encode=dose"):
         parse_column(["02134", "90210"])
     with pytest.warns(UserWarning, match="a spreadsheet has rounded it"):
@@ -133,7 +132,12 @@ def test_default_missing_markers_can_be_categories() -> None:
         ([*(f"{n} mg" for n in range(6)), "<1 mg"], {}, "'<1 mg' (t.csv, line 8): other values are numbers with a unit"),
         ([*(f"${n}K" for n in range(30)), "$1.2M"], {}, "other values are in $K"),
         (["01/02/2024"], {}, "1 February 2024 (day-first: set date_format=%d/%m/%Y) or 2 January 2024 (month-first"),
-        ([f"24/01/{day}" for day in range(13, 25)], {}, "(year-first: set date_format=%y/%m/%d)"),
+        ([f"24/01/{day}" for day in range(13, 25)], {}, "set date_format= with %y"),
+        (["14/03/27", "15/03/1931"], {}, "'14/03/27' (t.csv, line 2): its year has two digits"),
+        (["1-Feb-55"], {}, "set date_format= with %y"),
+        (["none", "1", "2"], {}, "set na_values=none"),
+        (["3.9", "(4.2)", "5.1"], {}, "'(4.2)' (t.csv, line 3) is not numeric: correct it, or set na_values=(4.2)"),
+        (["59:30", "1:02:10"], {}, "'59:30' (t.csv, line 2): beside '1:02:10' it may be hours or minutes; write all values as h:mm:ss; encode=dose"),
         (["13/01/2024", "14/01/2024", "01/15/2024"], {}, "'01/15/2024' (t.csv, line 4): it is not a valid day-first date"),
         (["1 Jan 2024", "2 Jan 2024", "3 Jan 2024", "pending"], {}, "'pending' (t.csv, line 5) is not a date"),
         (["2024-13-01"], {"parse_dates": ("dose",)}, "'2024-13-01' (t.csv, line 2): it is not a valid date"),

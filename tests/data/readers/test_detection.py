@@ -62,7 +62,7 @@ SPELLINGS = {
     "spaces in names": {"names": [f"\u00a0{name} " for name in NAMES]},
     "German": {**GERMAN, "above": "Station 3, Stand 2024\n"},
     "French": {"sep": ";", "income": "{:,.2f} €", "marks": str.maketrans(",.", "\u202f,"), "date": "%d/%m/%Y"},
-    "American": {"income": "${:,}", "weight": "{} kg", "date": "%m/%d/%y"},
+    "American": {"income": "${:,}", "weight": "{} kg", "date": "%m/%d/%Y"},
     "Swiss": {"sep": "\t", "income": "CHF {:,}", "marks": str.maketrans(",", "'"), "date": "%d-%b-%Y"},
     "SAS": {"date": "%d%b%Y:00:00:00"},
 }
@@ -181,6 +181,8 @@ def test_decisions_are_recorded(tmp_path):
         "rating,age,ill\nGood,60,no\nPoor,70,yes\nAverage,55,no\n",
         "colour,age,ill\n#fff,60,no\n#000,70,yes\n#abc,55,no\n",
         "country,2019,ill\nPeru,NA,no\nChad,2,yes\nCuba,3,no\n",
+        "disease,age,dose,ill\nAML,60,1,no\nCML,70,2,yes\nALL,12,,no\n",
+        "response,age,dose,ill\nPR,60,1,no\nCR,70,2,yes\nSD,50,,no\n",
         "#,age,ill\n1,60,no\n2,70,yes\n",
     ],
 )
@@ -276,3 +278,22 @@ def test_one_screened_row_never_flips_a_reading(tmp_path, cells, extras):
         readings = [read([*cells, *[extra] * count]) for count in range(5)]
         assert readings[0] == readings[1]
         assert all(None in pair or pair[0] == pair[1] for pair in pairwise(readings))
+
+
+@pytest.mark.parametrize(
+    ("cells", "extra", "options"),
+    [
+        (["1", "2"], "none", {}),
+        (["3.9", "5.1"], "(4.2)", {}),
+        (["1:02:10", "0:58:00"], "59:30", {}),
+        (["8:30", "9:45"], "1:02:10", {}),
+        (["13/01/2024", "14/01/2024"], "14/03/27", {}),
+        ([f"{day}/01/24" for day in range(13, 17)], "soon", {"date_format": "%d/%m/%y"}),
+    ],
+)
+def test_screening_skips_a_cell_whose_notation_is_rejected(tmp_path, cells, extra, options):
+    text = "a,ill\n" + "".join(f"{cell},{row % 2}\n" for row, cell in enumerate(cells * 5))
+    expected = load(tmp_path, text, **options).x
+
+    with calling_user_code(ReadContext.for_unit("example")):
+        np.testing.assert_array_equal(load(tmp_path, f"{text}{extra},1\n", **options).x, expected)

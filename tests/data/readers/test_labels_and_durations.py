@@ -102,7 +102,7 @@ def test_every_spelling_of_a_duration_gives_the_same_hours():
 
 @pytest.mark.parametrize("dp_unit", ["", "example"])
 def test_few_durations_in_text_are_hours_but_titres_are_categories(dp_unit, tmp_path):
-    (tmp_path / "t.csv").write_text("wait,titre,y\n26:30:00,1:20,0\n8:15,1:40,1\n1:30,1:20,0\n0:45,1:40,1\n")
+    (tmp_path / "t.csv").write_text("wait,titre,y\n26:30:00,1:20,0\n8:15:00,1:40,1\n1:30:00,1:20,0\n0:45:00,1:40,1\n")
     with calling_user_code(ReadContext.for_unit(dp_unit)):
         data = hs.data.load(f"csv:{tmp_path / 't.csv'}", target="y")
 

@@ -199,7 +199,7 @@ def test_the_code_page_of_an_old_stata_file_is_guessed(version):
     frame = pd.DataFrame({"text": as_bytes, "labelled": pd.Categorical(as_bytes)})
     frame.to_stata("t.dta", version=version, write_index=False)
 
-    with pytest.warns(UserWarning, match="'kuřák' in cp1250"):
+    with pytest.warns(UserWarning, match="cp1250, in which it reads 'kuřák'"):
         table = hs.data.load("t.dta").raw.table
     assert table["text"].to_list() == table["labelled"].to_list() == words
 

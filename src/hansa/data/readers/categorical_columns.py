@@ -19,7 +19,7 @@ from hansa.data.conversion import find_case_collision
 from hansa.data.readers.cells.typed import DictionaryCells, are_labels
 from hansa.data.readers.column_source import Column, ColumnSource, IndexedCells
 from hansa.data.readers.detection import categories as spellings
-from hansa.data.readers.value_format import BLANKS, NUMERIC_MISSING, ValueFormat
+from hansa.data.readers.value_format import ABSENT_WORDS, BLANKS, ValueFormat
 from hansa.errors import DataError
 
 MAX_CATEGORIES: Final = 1000
@@ -108,7 +108,7 @@ def _infer_labels(source: ColumnSource, cells: IndexedCells, is_declared: bool) 
             labels = spellings.label_cells(texts, to_canonical)
         else:
             present = [text for text in texts if text not in missing_labels]
-            labels = spellings.merge_stray_spellings(present, NUMERIC_MISSING)
+            labels = spellings.merge_stray_spellings(present, ABSENT_WORDS)
         labels_by_file.append(labels)
 
     return _align_files(labels_by_file)
@@ -123,7 +123,7 @@ def _align_files(labels_by_file: Sequence[Mapping[str, str]]) -> list[dict[str, 
 
 def _find_missing_labels(source: ColumnSource, texts: Collection[str]) -> set[str]:
     """Return the placeholders in a text target that mean a missing label, and warn of those that may."""
-    placeholders = source.format.placeholders.intersection(texts)
+    placeholders = ABSENT_WORDS.intersection(texts if source.format.keep_default_na else ())
     if source.name != source.format.evidence.target or not placeholders:
         return set()
 

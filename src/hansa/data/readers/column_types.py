@@ -340,6 +340,8 @@ def _merge_readings(source: ColumnSource, cells: IndexedCells, readings: Sequenc
     for rows, texts, codes, reading in zip(cells.rows, cells.by_file, cells.codes_by_file, readings, strict=True):
         value_by_code[codes] = [reading.values.get(text, np.nan) for text in texts]
         floats[rows] = value_by_code[cells.encoded.codes[rows]]
+        if reading.format.unit == "%" and source.format.evidence.reads_fractions:
+            floats[rows] /= 100
 
     _require_same_quantity(source, readings)
     column = _mask_missing_codes(source, floats, tuple(reading.format for reading in readings))
@@ -447,7 +449,7 @@ def is_numeric_text(text: str, value_format: ValueFormat) -> bool:
         return True
 
     quantity = split_quantity(text)
-    if quantity is None or quantity.unit or text.startswith("("):
+    if quantity is None or quantity.unit:
         return False
     return any(quantity.parse(mark) is not None for mark in DECIMAL_MARKS)
 

@@ -12,6 +12,7 @@ A dataset's *recipe* describes this preprocessing. It is plain data, so that it 
 ``imputes_partly``  true if the sites imputed with their own means, so that only some columns have a ``fill``
 ``complete``        the numeric columns that are known to have had no empty cell in training
 ``durations``       ``hours``; see :mod:`~hansa.data.readers.time_units` for a recipe without it
+``percentages``     ``as written``; a recipe without it reads ``35%`` as 0.35
 ``layout``          the CSV dialect
 ``formats``         the reader options of another table format, by scheme
 ``detected``        the layout and value formats detected in each file; see :mod:`~hansa.data.readers.detection.record`

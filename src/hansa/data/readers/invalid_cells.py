@@ -22,7 +22,7 @@ from hansa.data.codebook import EMPTY_ENTRY
 from hansa.data.read_context import ReadContext
 from hansa.data.readers import categorical_columns, column_types
 from hansa.data.readers.cells.typed import DateCells, DurationCells, NumberCells, are_labels, count_cells, match_cells
-from hansa.data.readers.detection.durations import may_be_ratio, parse_hours
+from hansa.data.readers.detection.durations import count_fields, may_be_ratio, parse_hours
 from hansa.data.readers.detection.majority import read_by_majority
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
@@ -68,7 +68,7 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, c
     value_format = options.spelling
     codebook_entry = options.codebook.get(name, EMPTY_ENTRY)
     is_target = name == options.target
-    has_classes = is_target and options.threshold is None and options.task != "regression"
+    has_classes = is_target and options.threshold is None and options.task != "regression" and not options.event
     accepts_missing = options.missing == "drop" or _encodes_gaps(name, options, context)
     if isinstance(cells, DateCells | DurationCells) and not options.is_categorical(name):
         return np.zeros(len(cells), bool) if accepts_missing else np.isnat(cells.values)
@@ -189,10 +189,27 @@ def _read_numbers(name: str, counts: Mapping[str, int], options: TableOptions, h
     if has_declared_format or are_all_plain:
         return plain
 
+    days = {} if is_date else _read_formatted_dates(counts, value_format)
+    if days:
+        return days
+
     hours = {} if is_date or has_classes else _read_durations(counts)
     return hours or read_by_majority(
         name, counts, plain, value_format.decimal_marks, is_date=is_date, units=not has_classes
     )
+
+
+def _read_formatted_dates(counts: Mapping[str, int], value_format: ValueFormat) -> dict[str, float]:
+    """Return the days of each cell that is a date in the options' ``date_format``, if most rows hold one."""
+    if not value_format.date_format:
+        return {}
+
+    days = {}
+    for text in counts:
+        with suppress(ValueError, OverflowError):
+            days[text] = value_format.parse_date(text)
+
+    return days if 2 * sum(counts[text] for text in days) > sum(counts.values()) else {}
 
 
 def _read_durations(counts: Mapping[str, int]) -> dict[str, float]:
@@ -204,4 +221,9 @@ def _read_durations(counts: Mapping[str, int]) -> dict[str, float]:
             hours[text] = value
 
     rows_with_durations = sum(counts[text] for text in hours if not may_be_ratio(text))
-    return hours if 2 * rows_with_durations > sum(counts.values()) else {}
+    if 2 * rows_with_durations <= sum(counts.values()):
+        return {}
+
+    # The reader rejects 59:30 beside 1:02:10, so the rarer form is invalid.
+    rarer = min((2, 3), key=lambda fields: sum(counts[text] for text in hours if count_fields(text) == fields))
+    return {text: value for text, value in hours.items() if count_fields(text) != rarer}

@@ -16,6 +16,7 @@ from hansa.core.table.spelling import INDEX_COLUMN
 from hansa.data.dataset import Dataset
 from hansa.data.memory_mapped import write_npy_header
 from hansa.data.read_context import ReadContext
+from hansa.data.readers.detection.record import PERCENTAGES
 from hansa.data.readers.flattening import flatten_column
 from hansa.data.readers.formats.files import detect_scheme, expand_glob, name_parties
 from hansa.data.readers.formats.parquet import ParquetTable
@@ -86,7 +87,12 @@ def load(source: Source, options: Mapping[str, Any], features_path: Path, contex
         raise DataError(f"{paths[0]} cannot be copied to {features_path.parent}: {error}") from error
 
     # Replace the skeleton's placeholder feature by the real ones, recorded as plain numeric columns.
-    recipe = {"columns": features, "reading": {"target": "", "codebook": {name: {} for name in features}}, **TIME_UNITS}
+    recipe = {
+        "columns": features,
+        "reading": {"target": "", "codebook": {name: {} for name in features}},
+        **TIME_UNITS,
+        **PERCENTAGES,
+    }
     codes = dict.fromkeys(features, "")
     return replace(skeleton, x=np.asarray(x), features=tuple(features), codes=codes, recipe=recipe)
 

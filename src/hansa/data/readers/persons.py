@@ -20,7 +20,7 @@ from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
 from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
-from hansa.data.readers.value_format import MISSING, NUMERIC_MISSING
+from hansa.data.readers.value_format import ABSENT_WORDS, MISSING
 from hansa.data.row_hash import hash_names
 from hansa.errors import DataError
 
@@ -77,7 +77,7 @@ def hash_persons(table: RawTable, options: TableOptions) -> Array:
 
 def list_markers(options: TableOptions, column: str = "") -> frozenset[str]:
     """Return the cells that mean a missing identifier in a column, by default in that of the persons."""
-    return options.spelling.missing_markers(column or options.person) | NUMERIC_MISSING | {""}
+    return options.spelling.missing_markers(column or options.person) | ABSENT_WORDS | {""}
 
 
 def hash_identifiers(identifiers: Array) -> Array:

@@ -16,10 +16,12 @@ from hansa.data.readers.detection.dates import infer_order
 from hansa.data.readers.detection.evidence import ColumnFormat, Evidence
 from hansa.data.readers.detection.names import match_columns
 from hansa.data.readers.detection.numbers import DECIMAL_MARKS
-from hansa.data.readers.detection.record import build_record, get_formats, require_same_units
+from hansa.data.readers.detection.record import build_record, get_formats, get_units, require_same_units
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.time_units import warn_of_hours
+from hansa.errors import DataError
+from hansa.migrations.percentages import reads_fractions
 from hansa.migrations.recipes import list_unitless_columns
 
 
@@ -46,6 +48,7 @@ def attach_evidence(table: RawTable, options: TableOptions) -> tuple[RawTable, T
         unread={*options.drop, *options.ids, *options.encode, *declared, options.party},
         recorded=options.spelling.evidence.recorded,
         unitless=options.spelling.evidence.unitless,
+        reads_fractions=options.spelling.evidence.reads_fractions,
     )
 
     return table, replace(options, spelling=replace(options.spelling, evidence=evidence))
@@ -92,8 +95,22 @@ def recall_formats(options: TableOptions, recipe: Mapping[str, Any]) -> TableOpt
 
     value_format = replace(value_format, parse_dates=date_columns)
     unitless = list_unitless_columns(replace(options, spelling=value_format), recipe)
-    value_format = replace(value_format, evidence=Evidence(recorded=recorded, unitless=unitless))
-    return replace(options, spelling=value_format)
+    evidence = Evidence(recorded=recorded, unitless=unitless, reads_fractions=reads_fractions(recipe))
+    return replace(options, spelling=replace(value_format, evidence=evidence))
+
+
+def require_same_percentages(model_recipe: Mapping[str, Any], data_recipe: Mapping[str, Any]) -> None:
+    """Check that a model reads percentages on the scale of data that has been parsed without its recipe.
+
+    Raises:
+        DataError: the model divides them by 100, and the data has some.
+    """
+    percentages = [name for name, unit in get_units(data_recipe).items() if unit == "%"]
+    if percentages and reads_fractions(model_recipe):
+        raise DataError(
+            f"column '{percentages[0]}' holds percentages, of which 35% is read as 35, but the model read it as 0.35; "
+            "train the model again"
+        )
 
 
 def require_recorded_units(table: RawTable, columns: Mapping[str, Column], options: TableOptions) -> None:

@@ -28,7 +28,7 @@ from hansa.data.readers.persons import number_persons
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_options import TableOptions
-from hansa.data.readers.value_format import BLANKS, NUMERIC_MISSING, ValueFormat
+from hansa.data.readers.value_format import ABSENT_WORDS, BLANKS, NUMERIC_MISSING, ValueFormat
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError
 
@@ -155,7 +155,7 @@ def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableO
 
 
 def _warn_of_placeholder_words(name: str, cells: Sequence[str], options: TableOptions) -> None:
-    """Warn if a column without values holds a word such as "none", which may be a category at the other sites."""
+    """Warn if a column without values holds a word such as "unknown", which may be a category at the other sites."""
     words = NUMERIC_MISSING.intersection(cells) - BLANKS - options.spelling.missing_markers(name)
     if words:
         warnings.warn(
@@ -185,7 +185,7 @@ def _record_spellings(column: Column, cells: Sequence[str]) -> Column:
 
 def _is_mostly_words(name: str, cells: Sequence[str], options: TableOptions) -> bool:
     """Return whether more than half of the cells that are not missing begin with a letter."""
-    markers = options.spelling.missing_markers(name) | NUMERIC_MISSING
+    markers = options.spelling.missing_markers(name) | ABSENT_WORDS
     is_word = [text[0].isalpha() for text in cells if text not in markers]
     return 2 * sum(is_word) > len(is_word)
 

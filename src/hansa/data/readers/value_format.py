@@ -59,10 +59,10 @@ MISSING: Final = frozenset(
 """Strings that mean a missing value in any column, among them Excel's error cells."""
 BLANKS: Final = frozenset((".", "..", "-", "--", "---", "–", "—", "*", "n.a.", "N.A.", "N/a", "n/A", "Null"))
 """Placeholders that name no class, so they also mean a missing label."""
-NUMERIC_MISSING: Final = BLANKS | {
-    spell(word) for word in ("none", "missing", "unknown") for spell in (str.lower, str.title, str.upper)
-}
+NUMERIC_MISSING: Final = BLANKS | {"missing", "Missing", "MISSING", "unknown", "Unknown", "UNKNOWN"}
 """Strings that mean a missing value in a numeric column, but may be categories in a categorical one."""
+ABSENT_WORDS: Final = NUMERIC_MISSING | {"none", "None", "NONE"}
+"""Strings that identify nobody, and may be no class. Among numbers, "none" may also be zero, so it is an error there."""
 _YEAR_FIRST: Final = re.compile(r"^(\d{4})[-/.](\d{1,2})[-/.](\d{1,2})(?!\d)")
 _SECONDS_PER_DAY: Final = 86400
 
@@ -133,7 +133,7 @@ class ValueFormat:
         return frozenset(str(text).strip() for text in custom)
 
     def parse_number(self, text: str) -> float:
-        """Parse a number; 12% is 0.12.
+        """Parse a number; a percent sign is a unit, so 12% is 12.
 
         >>> ValueFormat(decimal=",", thousands=".").parse_number("1.234,5")
         1234.5
@@ -147,9 +147,7 @@ class ValueFormat:
         text = text.translate(self._translation)
         if "_" in text:  # Python reads 1_000 as a number
             raise ValueError(text)
-        if text.endswith("%"):
-            return float(text[:-1]) / 100
-        return float(text)
+        return float(text.removesuffix("%"))
 
     def _remove_thousands(self, text: str) -> str:
         """Remove the thousands separators, or raise ``ValueError`` unless they separate groups of three digits."""

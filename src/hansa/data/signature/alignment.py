@@ -28,6 +28,7 @@ from hansa.data.readers.detection.categories import DeclaredCategories
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY, EncodedColumn
 from hansa.data.readers.encoding.lazy_matrix import LazyMatrix
 from hansa.data.readers.encoding.matrix import build_matrix
+from hansa.data.readers.table_evidence import require_same_percentages
 from hansa.data.signature.affine import Affine, ColumnCode, list_columns, list_features
 from hansa.data.signature.signature import Signature
 from hansa.errors import DataError
@@ -58,6 +59,7 @@ def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> F
     if earlier.recipe and earlier.recipe.get("embeddings") != data.recipe.get("embeddings"):
         raise DataError("the model was trained with other [embeddings]; use the same columns and checkpoints")
 
+    require_same_percentages(earlier.recipe, data.recipe)
     earlier.require_targets(data.origin.study.targets)
     earlier = _adopt_case(earlier, data)
     classes = _merge_classes(data.classes, [str(name) for name in earlier.classes])

@@ -16,6 +16,7 @@ from typing import Any, Final
 from hansa.config import schema
 from hansa.data import codebook as codebooks
 from hansa.data.codebook import CodebookEntry
+from hansa.data.readers.detection.record import PERCENTAGES
 from hansa.data.readers.encoding.columns import identify_encoding
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.time_units import TIME_UNITS
@@ -143,4 +144,4 @@ def _build_recipe(codebook: Mapping[str, CodebookEntry], options: TableOptions) 
     """Return a recipe that imputes only if the codebook has a value for each numeric column; the hub knows no other."""
     imputes = all(entry.categories or entry.fill is not None for entry in codebook.values())
     reading = replace(options, missing="mean" if imputes else "error", codebook=codebook)
-    return {"columns": list(codebook), "reading": schema.write(reading), **TIME_UNITS}
+    return {"columns": list(codebook), "reading": schema.write(reading), **TIME_UNITS, **PERCENTAGES}

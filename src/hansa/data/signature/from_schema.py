@@ -11,7 +11,7 @@ from hansa.config import schema as settings
 from hansa.core.table.run_schema import ColumnSchema, RunSchema, find_embedding
 from hansa.data.codebook import CodebookEntry
 from hansa.data.readers.detection.categories import fold
-from hansa.data.readers.detection.record import get_formats
+from hansa.data.readers.detection.record import PERCENTAGES, SHARED_PERCENT, get_formats
 from hansa.data.readers.encoding.columns import identify_encoding
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.time_units import TIME_UNITS
@@ -52,6 +52,9 @@ def build_signature(schema: RunSchema) -> Signature:
     optional = [name for name, column in file_columns.items() if column.is_absent]
     if optional:
         recipe["optional"] = optional
+
+    if all(column.unit != "%" for column in file_columns.values()):
+        recipe |= PERCENTAGES
 
     formats = {name: _describe_format(column) for name, column in file_columns.items() if _describe_format(column)}
     if formats:
@@ -146,7 +149,8 @@ def _list_file_columns(schema: RunSchema) -> dict[str, ColumnSchema]:
 
 
 def _describe_format(column: ColumnSchema) -> dict[str, str]:
-    fields = {"decimal": column.decimal, "thousands": column.thousands, "unit": column.unit, "dates": column.dates}
+    unit = "%" if column.unit == SHARED_PERCENT else column.unit
+    fields = {"decimal": column.decimal, "thousands": column.thousands, "unit": unit, "dates": column.dates}
     return {key: value for key, value in fields.items() if value}
 
 

@@ -23,7 +23,7 @@ from hansa.data.readers.derived.variables import get_recorded_study
 from hansa.data.readers.detection.categories import fold, parse_boolean
 from hansa.data.readers.detection.dates import infer_order
 from hansa.data.readers.detection.evidence import ColumnFormat
-from hansa.data.readers.detection.record import get_formats
+from hansa.data.readers.detection.record import SHARED_PERCENT, get_formats
 from hansa.data.readers.detection.values import UNAMBIGUOUS
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY, identify_encoding
 from hansa.data.readers.inference_rows import parse_options
@@ -302,7 +302,7 @@ class _SiteDescriber:
 
         fields: dict[str, Any] = {"dates": UNAMBIGUOUS if is_date else ""}
         if self._sharing.formats:
-            fields["unit"] = detected.unit
+            fields["unit"] = SHARED_PERCENT if detected.unit == "%" else detected.unit
             fields["na_values"] = _list_na_values(self.options, name)
         if self._sharing.formats and self._may_describe_rows:
             fields["decimal"] = detected.decimal or spelling.decimal.strip(".")

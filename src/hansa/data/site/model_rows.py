@@ -32,6 +32,7 @@ from hansa.data.readers.detection.record import get_units
 from hansa.data.readers.encoding.recipe import parse_new_rows
 from hansa.data.readers.raw_table import FileLayout, RawTable
 from hansa.data.readers.row_origins import RowOrigins
+from hansa.data.readers.table_evidence import require_same_percentages
 from hansa.data.signature.affine import list_columns
 from hansa.data.signature.signature import Signature
 from hansa.errors import DataError, join_names
@@ -138,6 +139,8 @@ def _encode_features(table: Table, data: Packed, signature: Signature) -> tuple[
     embedded = own_recipe.get("embeddings", {})
     if recipe.get("embeddings", {}) != embedded:
         raise DataError("the model was trained with other [embeddings] than the plan has")
+
+    require_same_percentages(recipe, own_recipe)
 
     own_names = {name: table.resolve(name) for name in recipe["columns"]}
     unlisted = [repr(name) for name, own in own_names.items() if own not in own_recipe["columns"]]

@@ -1,6 +1,6 @@
 """Dates and times in their common spellings, converted to days since 1970-01-01 UTC.
 
-Parsing takes two steps, because a cell such as 1/2/70 does not show whether its day or its month comes first.
+Parsing takes two steps, because a cell such as 1/2/1970 does not show whether its day or its month comes first.
 :func:`split_date` splits one cell into fields. The caller chooses the order from all cells of the column, and passes it
 to :meth:`DateFields.parse`.
 """
@@ -13,12 +13,7 @@ from typing import Final, NamedTuple
 
 DAY_FIRST: Final = "day-first"
 MONTH_FIRST: Final = "month-first"
-YEAR_FIRST: Final = "year-first"
-CENTURY_PIVOT: Final = 30
-"""Two-digit years from this one on are 19xx, as in Excel."""
 
-_NAMED_MONTH: Final = "named"
-"""The order of a date that spells out its month, and so leaves no doubt about its fields."""
 _MIN_LENGTH: Final = len("1/2/70")
 _MAX_LENGTH: Final = 60
 _SECONDS_PER_DAY: Final = 86400
@@ -74,40 +69,32 @@ _NUMERIC: Final = re.compile(r"(\d{1,2})([-/]|\. ?)(\d{1,2})\2(\d{4}|\d\d)")
 class DateFields(NamedTuple):
     """A date's fields in the order written, and its time of day in UTC.
 
-    ``order`` is set if the spelling fixes it; the fields are then (year, month, day).
+    ``is_ordered`` is true if the spelling fixes their order; the fields are then (year, month, day).
     """
 
     fields: tuple[str, str, str]
     time: timedelta
-    order: str
+    is_ordered: bool
 
-    def get_year(self, order: str) -> str:
-        """Return the year as written."""
-        if self.order or order == YEAR_FIRST:
-            return self.fields[0]
-        return self.fields[2]
+    @property
+    def has_century(self) -> bool:
+        """Whether the year has four digits. Otherwise a birth in 1927 could not be told from a visit in 2027."""
+        return len(self.fields[0 if self.is_ordered else 2]) == 4
 
     def parse(self, order: str) -> float | None:
-        """Return the days since 1970-01-01 under a field order, or None if there is no such date."""
-        if self.order or order == YEAR_FIRST:
+        """Return the days since 1970-01-01 under a field order, or None if there is no such date or no century."""
+        if not self.has_century:
+            return None
+
+        if self.is_ordered:
             year, month, day = self.fields
         elif order == DAY_FIRST:
             day, month, year = self.fields
         else:
             month, day, year = self.fields
 
-        if len(year) == 1 or len(day) > 2:
-            return None
-
-        if len(year) == 4:
-            century = 0
-        elif int(year) < CENTURY_PIVOT:
-            century = 2000
-        else:
-            century = 1900
-
         try:
-            midnight = datetime(century + int(year), int(month), int(day), tzinfo=UTC)
+            midnight = datetime(int(year), int(month), int(day), tzinfo=UTC)
             return (midnight + self.time).timestamp() / _SECONDS_PER_DAY
         except ValueError, OverflowError:
             return None
@@ -116,7 +103,7 @@ class DateFields(NamedTuple):
 def split_date(text: str) -> DateFields | None:
     """Split a cell into date fields, or return None if it is not spelled like a date.
 
-    >>> split_date("02JAN1970:12:00:00").parse(DAY_FIRST), split_date("1/2/70").parse(MONTH_FIRST)
+    >>> split_date("02JAN1970:12:00:00").parse(DAY_FIRST), split_date("1/2/1970").parse(MONTH_FIRST)
     (1.5, 1.0)
     """
     if not _MIN_LENGTH <= len(text) <= _MAX_LENGTH:
@@ -142,15 +129,14 @@ def split_date(text: str) -> DateFields | None:
         is_version = separator == "." and len(third) == 2 and len(text) < 8  # such as 1.2.10
         if is_version:
             return None
-        return DateFields((first, second, third), time, order="")
+        return DateFields((first, second, third), time, is_ordered=False)
 
     for pattern in _UNAMBIGUOUS:
         match = pattern.fullmatch(text)
         if match and (match["month"].isdigit() or match["month"] in _MONTHS):
             month = str(_MONTHS.get(match["month"], match["month"]))
             day = match.groupdict().get("day") or "1"
-            order = YEAR_FIRST if match["month"].isdigit() else _NAMED_MONTH
-            return DateFields((match["year"], month, day), time, order)
+            return DateFields((match["year"], month, day), time, is_ordered=True)
 
     return None
 

@@ -19,6 +19,7 @@ _ISO: Final = re.compile(
     r"(?P<sign>-?)P(?=.*[DHMS])(?:(?P<days>-?\d{1,6})D)?"
     r"(?:T(?:(?P<hours>\d{1,7})H)?(?:(?P<minutes>\d{1,9})M)?(?:(?P<seconds>\d{1,11}(?:[.,]\d{1,9})?)S)?)?"
 )
+_BARE_CLOCK: Final = re.compile(r"[-+]?\d+(?::[\d.,]+)+")
 _RATIO: Final = re.compile(r"1:\d\d")
 _MICROSECONDS: Final = {"days": 86_400_000_000, "hours": 3_600_000_000, "minutes": 60_000_000, "seconds": 1_000_000}
 
@@ -42,6 +43,11 @@ def parse_hours(text: str) -> float | None:
         microseconds = _count_microseconds(iso, "days", "hours", "minutes", "seconds")
         return _to_hours(-microseconds if iso["sign"] else microseconds)
     return None
+
+
+def count_fields(text: str) -> int:
+    """Return 2 for a cell such as 59:30 and 3 for 1:02:10; 0 if days, a half of the day or letters tell its units."""
+    return text.count(":") + 1 if _BARE_CLOCK.fullmatch(text) else 0
 
 
 def may_be_ratio(text: str) -> bool:

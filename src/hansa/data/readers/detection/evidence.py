@@ -84,6 +84,7 @@ class Evidence:
         recorded: at inference, each column's format in training; otherwise None.
         unitless: at inference, the numeric columns that may have been dates or durations in training; see
             :mod:`hansa.data.readers.time_units`.
+        reads_fractions: at inference, whether the recipe divides a cell with a percent sign by 100.
     """
 
     table: RawTable | None = None
@@ -94,6 +95,7 @@ class Evidence:
     unread: Collection[str] = ()
     recorded: Mapping[str, ColumnFormat] | None = None
     unitless: Collection[str] = field(default=(), kw_only=True)
+    reads_fractions: bool = field(default=False, kw_only=True)
 
     # The results of find_conventions and may_have_decimal_commas, cached by file.
     _conventions: dict[int, frozenset[str]] = field(default_factory=dict)

@@ -21,9 +21,10 @@ _MIN_SUMMED_ROWS: Final = 5
 """A row without a label is taken for sums only below at least this many rows."""
 _MIN_DATA_ROWS: Final = 8
 """Below this many rows, a category may occur only in the last one by chance."""
+_TOTAL_WORDS: Final = r"totals?|totale|totaal|totalt|summe|somme|suma|gesamt\w*|insgesamt|合計|合计|总计|итого"
+_OTHER_SUMMARIES: Final = r"sum|mean|average|avg|median|mittelwert|moyenne|count|min|max|sd|overall|all"
 _SUMMARY: Final = re.compile(
-    r"((grand|sub|overall) ?)?(totals?|totale|totaal|totalt|sum|summe|somme|suma|gesamt\w*|insgesamt|mean|average|avg"
-    r"|median|mittelwert|moyenne|count|min|max|sd|overall|all|合計|合计|总计|итого)( ?\(.*\)| général| general)?:?"
+    rf"((grand|sub|overall) ?)?((?P<total>{_TOTAL_WORDS})|{_OTHER_SUMMARIES})( ?\(.*\)| général| general)?:?"
 )
 """A label that is nothing but the name of a summary, such as "Mean" or "Grand total"."""
 TOTAL_LABEL: Final = re.compile(r"(sub-?)?totals?\b.*|.* (sub-?)?total:?|zwischensumme")
@@ -126,12 +127,16 @@ def _describe_candidate(table: SampledColumns, row: int, is_short: bool) -> _Can
 
 
 def _is_labelled_summary(table: SampledColumns, candidate: _Candidate, extra: Collection[int]) -> bool:
-    """Return whether a row has a label such as "Mean" or "Total", and also breaks the table's pattern."""
-    is_summary_word = bool(_SUMMARY.fullmatch(candidate.label))
+    """Return whether a row is labelled as a total and breaks the table's pattern, or is a summary that holds the sums.
+
+    Another label than "Total" proves nothing by itself: ALL is a leukaemia, and SD is stable disease.
+    """
+    summary = _SUMMARY.fullmatch(candidate.label)
+    is_total_word = bool(summary and summary["total"])
     is_total = bool(TOTAL_LABEL.fullmatch(candidate.label))
-    if not (is_summary_word or is_total):
+    if not (summary or is_total):
         return False
-    if candidate.is_misplaced:
+    if candidate.is_misplaced and (is_total_word or is_total):
         return True
 
     # A label that also occurs above is a category, as in total hip replacement.
@@ -139,7 +144,7 @@ def _is_labelled_summary(table: SampledColumns, candidate: _Candidate, extra: Co
         return False
 
     stands_out = candidate.has_gaps or "grand" in candidate.label or (is_total and candidate.row >= _MIN_DATA_ROWS)
-    if is_summary_word and candidate.is_leading and stands_out:
+    if is_total_word and candidate.is_leading and stands_out:
         return True
     return _holds_sums(table, candidate.row, extra, is_labelled=True)
 

@@ -33,7 +33,10 @@ def detect_numbers(cells: Cells, marks: Sequence[str]) -> Reading | None:
     hours = _parse_cells(cells, durations.parse_hours)
     if hours is not None:
         are_labels = cells.name == cells.evidence.target or all(map(durations.may_be_ratio, cells.texts))
-        return Reading(hours, ColumnFormat(unit=HOURS)) if expects_numbers or not are_labels else None
+        if are_labels and not expects_numbers:
+            return None
+        _require_one_clock(cells)
+        return Reading(hours, ColumnFormat(unit=HOURS))
 
     quantities = split_cells(cells.texts, numbers.split_quantity)
     if len(quantities) < len(cells.texts):
@@ -67,6 +70,14 @@ def detect_numbers(cells: Cells, marks: Sequence[str]) -> Reading | None:
     is_plain = decimal != "," and not thousands
     recorded_decimal = decimal if is_decided and not is_plain else ""
     return Reading(readings[decimal], ColumnFormat(decimal=recorded_decimal, thousands=thousands, unit=unit))
+
+
+def _require_one_clock(cells: Cells) -> None:
+    """Reject 59:30 beside 1:02:10, where it may be minutes and seconds as well as hours and minutes."""
+    example_by_fields = {durations.count_fields(text): text for text in reversed(cells.texts)}
+    if {2, 3} <= example_by_fields.keys():
+        problem = f"beside '{example_by_fields[3]}' it may be hours or minutes; write all values as h:mm:ss"
+        raise cells.reject(example_by_fields[2], problem)
 
 
 def _explain_separators(cells: Cells, quantities: Mapping[str, Quantity], marks: Sequence[str]) -> DataError:
@@ -164,10 +175,10 @@ def _recall_decimal(cells: Cells, delimiter: str) -> str:
 
 
 def _are_labels(cells: Cells, quantities: Mapping[str, Quantity]) -> bool:
-    """Return whether a few distinct cells are labels that resemble numbers: 3a, (1), or the classes 10mg and 20mg."""
+    """Return whether a few distinct cells are labels that resemble numbers: 3a, or the classes 10mg and 20mg."""
     units = {quantity.unit for quantity in quantities.values()} - {""}
     if not units:
-        return all(text.startswith("(") and text[1:-1].isdigit() for text in quantities)
+        return False
     is_duration = len(units) > 1 and units <= numbers.TIME_UNITS  # terms such as 6 months and 1 year
     has_unknown_unit = not all(numbers.is_known_unit(unit) for unit in units)
     return is_duration or cells.name == cells.evidence.target or has_unknown_unit

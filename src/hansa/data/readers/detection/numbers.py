@@ -15,7 +15,7 @@ from unicodedata import normalize
 DECIMAL_MARKS: Final = (".", ",")
 TIME_UNITS: Final = frozenset(("ms", "s", "min", "h", "day", "week", "month", "year"))
 SCALING_UNITS: Final = frozenset(("%", "‰", "k", "K", "M", "B", "bn", "mn"))
-"""Suffixes that scale a number, so that it cannot be compared with a bare one."""
+"""Suffixes that scale a number, so that it cannot be compared with a bare one, which may be 0.35 or 35 for 35%."""
 _CURRENCY_SIGNS: Final = "$€£¥₹₩₽₺₪₫฿₴₦₱"
 _CURRENCY_CODES: Final = "USD EUR GBP CHF JPY CNY INR CAD AUD NZD SEK NOK DKK PLN CZK HUF BRL MXN ZAR KRW SGD HKD"
 _UNIT_SPELLINGS: Final = (
@@ -78,7 +78,7 @@ class Quantity(NamedTuple):
     unit: str
 
     def parse(self, decimal: str) -> float | None:
-        """Return the value under a decimal mark, or None if the separators contradict it. 12% is 0.12."""
+        """Return the value under a decimal mark, or None if the separators contradict it."""
         match = _DIGITS[decimal].fullmatch(self.digits)
         if not match:
             return None
@@ -86,8 +86,7 @@ class Quantity(NamedTuple):
         integer = re.sub(r"\D", "", match["integer"]) or "0"
         fraction = match["fraction"] or "0"
         exponent = match["exponent"] or ""
-        number = self.sign * float(f"{integer}.{fraction}{exponent}")
-        return number / 100 if self.unit == "%" else number
+        return self.sign * float(f"{integer}.{fraction}{exponent}")
 
 
 def split_quantity(text: str) -> Quantity | None:
@@ -123,7 +122,11 @@ def split_quantity(text: str) -> Quantity | None:
     if has_trailing_minus and digits.isdigit():  # a grade such as 2-; ERP exports with a trailing minus have decimals
         return None
 
+    # Only accountants write a negative number in parentheses. A laboratory's (4.2) is a doubtful positive one.
     has_parentheses = is_enclosed or inner_sign == "("
+    if has_parentheses and not is_currency(unit):
+        return None
+
     is_negative = has_parentheses or has_trailing_minus or "-" in (outer_sign, inner_sign)
     sign = -1 if is_negative else 1
     return Quantity(sign, digits, unit)

@@ -18,6 +18,10 @@ from hansa.data.readers.detection.values import UNAMBIGUOUS
 from hansa.data.readers.raw_table import FileLayout
 from hansa.errors import DataError, join_names
 
+PERCENTAGES: Final = {"percentages": "as written"}
+"""The entry by which a table's recipe says that ``35%`` is 35."""
+SHARED_PERCENT: Final = "percent"
+"""The unit of such a column in a run's schema. A hub stores schemas, and in those ``%`` means that it is 0.35."""
 _MAX_DESCRIBED_FILES: Final = 10
 _MAX_LISTED_ITEMS: Final = 5
 

@@ -21,6 +21,7 @@ from hansa.data.codebook import EMPTY_ENTRY, CodebookEntry
 from hansa.data.readers import column_types
 from hansa.data.readers.categorical_columns import label_declared
 from hansa.data.readers.column_source import Column
+from hansa.data.readers.detection.record import PERCENTAGES
 from hansa.data.readers.encoding.codebook_mismatch import index_listed
 from hansa.data.readers.encoding.columns import (
     MISSING_CATEGORY,
@@ -64,7 +65,8 @@ def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], opti
         spelling=options.spelling,
         codebook=codes,
     )
-    recipe = {"columns": [column.name for column in parsed], "reading": schema.write(inference_options), **TIME_UNITS}
+    names = [column.name for column in parsed]
+    recipe = {"columns": names, "reading": schema.write(inference_options), **TIME_UNITS, **PERCENTAGES}
 
     # The recipe also records which imputed values the user's codebook gave, and so were not derived from the rows.
     declared = [name for name in codes if options.codebook.get(name, EMPTY_ENTRY).fill is not None]

@@ -22,6 +22,7 @@ from hansa.core.platforms import write_atomically
 from hansa.data import Columns, FederatedData
 from hansa.data.forms import Tables
 from hansa.data.readers.inference_rows import get_party_recipe
+from hansa.data.readers.table_evidence import require_same_percentages
 from hansa.data.signature.affine import Affine
 from hansa.data.signature.digests import digest_encoding, digest_names
 from hansa.data.signature.rare_levels import NONE_RARE, RareLevels, align_without_rare
@@ -108,9 +109,13 @@ def check_model_file(signature: Signature | None, shape: DataShape | None) -> No
 
     Raises:
         ConfigError: the parties have other columns or classes, or lack the scaling that the model was trained with.
+        DataError: the model reads percentages on another scale.
     """
     if signature is None or shape is None or shape.is_lazy or has_index_names(signature.features):
         return
+
+    # The shape does not tell the parties' units, so they are taken to be those of the model's training.
+    require_same_percentages(signature.recipe, signature.recipe)
 
     # A model that these parties have trained fits, even if it has placeholders for the names that they did not share.
     if signature.digest == digest_encoding(shape.names, shape.codes, shape.standardize):
