@@ -78,8 +78,15 @@ def train_pooled_medians(start, weights=None):
 
 
 @pytest.mark.slow(except_for=["log_loss-single", "poisson-single", "squared_error-bagging"])
-@pytest.mark.parametrize("how", ["single", "horizontal", "bagging", "xgboost", "lightgbm"])
-@pytest.mark.parametrize("loss", TARGETS)
+@pytest.mark.parametrize(
+    ("loss", "how"),
+    [
+        (loss, how)
+        for loss in TARGETS
+        for how in ("single", "horizontal", "bagging", "xgboost", "lightgbm")
+        if (loss, how) != ("cox", "horizontal")  # summed gradients have the survival loss instead, which XGBoost lacks
+    ],
+)
 def test_objective_matches_xgboost(loss, how):
     weights = None if loss == "cox" else WEIGHTS  # XGBoost does not weight the risk sets
     model = train(how, loss, TARGETS[loss], weights, parties=3 if how == "horizontal" else 1)
@@ -88,8 +95,8 @@ def test_objective_matches_xgboost(loss, how):
     else:
         margins = train_pooled(loss, model.start, weights)[1]
 
-    # LightGBM interpolates medians, horizontal Cox bins the times, and LightGBM does not bound a Poisson step.
-    is_exact = loss != "absolute_error" and (how, loss) not in (("horizontal", "cox"), ("lightgbm", "poisson"))
+    # LightGBM interpolates medians, and does not bound a Poisson step.
+    is_exact = loss != "absolute_error" and (how, loss) != ("lightgbm", "poisson")
     assert np.abs(model.scores(X)[:, 0] - margins).mean() < (1e-4 if is_exact else 0.15 * margins.std())
 
 
@@ -287,14 +294,16 @@ def test_c_index_matches_lifelines():
     assert compute_c_index(y, risk) == pytest.approx(expected)
 
 
-@pytest.mark.parametrize(("bagging", "note"), [(False, "risk sets span all parties"), (True, "stratified by party")])
-def test_cox_run_reports_its_risk_sets_and_concordance(bagging, note):
+@pytest.mark.parametrize(("bagging", "loss"), [(False, "survival"), (True, "cox")])
+def test_only_trees_of_single_sites_keep_the_cox_loss(bagging, loss):
     data = hs.data.arrays(X, TARGETS["cox"]).partition(hs.data.IID(), parties=2)
     plan = hs.Plan(
         hs.FederatedGBDT(rounds=2, bagging=bagging, reveal_histograms=True), BoostedTrees(loss="cox", **SETTINGS)
     )
     run = hs.simulate(plan, data)
-    assert note in run.history[0].note and run.metrics["test_c_index"] > 0.6
+    assert run.plan.learner.trees(run.params).loss == loss
+    assert ("stratified by party" in run.history[0].note) == bagging
+    assert run.metrics["test_c_index"] > 0.6
 
 
 def load_table(tmp_path, options, **columns):

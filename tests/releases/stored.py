@@ -36,7 +36,6 @@ def check_stored(release: Path, breaks: Breaks) -> None:
         with tarfile.open(release / "stored.tar.xz") as archive:
             archive.extractall(folder, filter="tar")  # keeps the modes, which a home needs
         expected = read_json("expected.json")
-        _state_exact_histograms(Path("hazards.toml"))
 
         for name, run in expected["runs"].items():
             _check_ended_run(name, run, breaks)
@@ -52,13 +51,6 @@ def check_stored(release: Path, breaks: Breaks) -> None:
             fetched.model()
 
         check_homes(expected["federation"], breaks)
-
-
-def _state_exact_histograms(plan: Path) -> None:
-    """Edit a release's plan for survival trees, if it has one, as the changelog tells its user."""
-    if plan.exists():
-        text = plan.read_text(encoding="utf-8")
-        plan.write_text(text.replace("[protocol]\n", "[protocol]\npropose_trees = false\n"), encoding="utf-8")
 
 
 def _check_command(words: list[str], answer: Any) -> None:

@@ -97,6 +97,6 @@ def test_survival_model_names_its_output():
     summary = start(lambda table: table.assign(died=table.index % 2), options="?event=died")
     simulate("run")
 
-    assert "relative hazard of died" in summary
+    assert "risk of died" in summary
     for model in ("run", "run/model.safetensors"):
-        assert hansa("predict", model, "site-0.csv").splitlines()[0].endswith(",relative_hazard")
+        assert hansa("predict", model, "site-0.csv").splitlines()[0].endswith(",relative_hazard,risk")

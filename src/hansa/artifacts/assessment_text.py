@@ -45,7 +45,10 @@ def state_headline(assessment: Assessment) -> str:
 
     figures = [format_headline(assessment)] if assessment.headline in assessment.metrics else []
     for stem, value in _select_other_figures(assessment).items():
-        figures.append(f"{get_label(stem)} {format_metric(stem, value)}")
+        figure = f"{get_label(stem)} {format_metric(stem, value)}"
+        if stem == "c_index" and assessment.c_index_interval is not None:
+            figure += f" (95% CI {format_interval(assessment.c_index_interval)})"
+        figures.append(figure)
 
     if not figures:
         return f"No {get_label(assessment.headline) or 'score'} for {describe_rows(assessment)}"
@@ -102,6 +105,8 @@ def is_accuracy_misleading(assessment: Assessment) -> bool:
     lacks_reference = "accuracy" not in assessment.constant and assessment.headline not in assessment.metrics
     if assessment.by_label:  # most rows lack most findings
         return True
+    if assessment.horizon is not None:  # nobody acts on a risk from one half
+        return True
     return lacks_reference or matches_majority(assessment) or _find_rare_class(assessment) is not None
 
 
@@ -138,6 +143,13 @@ def name_classes(classes: Sequence[object], n_classes: int) -> list[str]:
     return [f"class {label}" for label in range(n_classes)]
 
 
+def name_outcomes(assessment: Assessment, classes: Sequence[object]) -> list[str]:
+    """Return the names of an assessment's classes. Those of a survival model are its outcomes at the horizon."""
+    if assessment.horizon is None:
+        return name_classes(classes, len(assessment.class_shares))
+    return ["no event", f"event by {assessment.horizon.time:g}"]
+
+
 def format_share(share: float) -> str:
     """Format a share as a percentage, without rounding a rare event away.
 
@@ -151,7 +163,8 @@ def list_remarks(assessment: Assessment, classes: Sequence[object] = ()) -> list
     """Return the lines below the headline: the score within sites, a rare outcome's base rate, the caveats and warnings."""
     names = name_classes(classes, len(assessment.class_shares))
 
-    lines = [_state_within_sites(assessment), *_state_difference(assessment), _state_base_rate(assessment, names)]
+    outcome = _state_base_rate(assessment, names) if assessment.horizon is None else _state_horizon(assessment)
+    lines = [_state_within_sites(assessment), *_state_difference(assessment), outcome]
     lines += _state_labels(assessment, classes)
     lines += [printable(caveat[:1].upper() + caveat[1:], 400) for caveat in assessment.caveats]
     if assessment.is_noised and assessment.metrics:
@@ -245,6 +258,23 @@ def _state_other_score(assessment: Assessment, difference: Difference) -> str:
 
     figure = f"{get_label(assessment.headline)}{scope} {own_score - difference.gain:.4f}"
     return f"Score of {printable(difference.other, 100)} on the same rows: {figure}"
+
+
+def _state_horizon(assessment: Assessment) -> str:
+    """Return the line that says which risk a survival model's figures describe, and how well it is calibrated."""
+    assert assessment.horizon is not None
+    figures = []
+    if len(assessment.class_shares) == 2 and assessment.class_shares[1] is not None:
+        figures.append(f"observed risk {format_share(assessment.class_shares[1])}")
+
+    risks = assessment.risks
+    if risks is not None:
+        figures.append(f"Brier score {risks.brier:.3g}")
+        line_terms = {"slope": risks.slope, "intercept": risks.intercept}
+        figures += [f"calibration {name} {term.value:z.2f}" for name, term in line_terms.items() if term is not None]
+
+    line = f"At the horizon of {assessment.horizon.time:g}, weighted for censoring"
+    return f"{line}: {', '.join(figures)}" if figures else ""
 
 
 def _state_base_rate(assessment: Assessment, names: Sequence[str]) -> str:

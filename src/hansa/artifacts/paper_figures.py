@@ -50,24 +50,28 @@ def _name_subgroup(column: str, name: str) -> str:
 
 def _format_figures(assessment: Assessment) -> dict[str, str]:
     """Return each figure by its label; it is empty if the assessment lacks it."""
-    headline = ""
-    if assessment.headline in assessment.metrics:
-        headline = f"{assessment.metrics[assessment.headline]:.3f}"
-        if assessment.interval is not None:
-            low, high = assessment.interval
-            headline += f" ({low:.3f} to {high:.3f})"
-
     risks = assessment.risks
     rmse = assessment.metrics.get("rmse")
     return {
         "people": f"{assessment.people:,}" if assessment.people else "",
         "events": "" if assessment.events is None else f"{assessment.events:,}",
-        get_label(assessment.headline): headline,
+        get_label(assessment.headline): _format_score(assessment.metrics.get(assessment.headline), assessment.interval),
+        "C-index": _format_score(assessment.metrics.get("c_index"), assessment.c_index_interval),
         "RMSE": "" if rmse is None else format_metric("rmse", rmse),
         "calibration slope": _format_coefficient(risks.slope if risks else None),
         "calibration intercept": _format_coefficient(risks.intercept if risks else None),
         "Brier score": f"{risks.brier:.3g}" if risks else "",
     }
+
+
+def _format_score(value: float | None, interval: tuple[float, float] | None) -> str:
+    if value is None:
+        return ""
+    if interval is None:
+        return f"{value:.3f}"
+
+    low, high = interval
+    return f"{value:.3f} ({low:.3f} to {high:.3f})"
 
 
 def _format_coefficient(coefficient: Coefficient | None) -> str:

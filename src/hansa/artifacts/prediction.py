@@ -169,7 +169,7 @@ class Predictor:
         self._predicts_rates = False  # true for counts and hazards, whose targets may look like classes
         if isinstance(learner, GrowsTrees):  # The learner would decode and check its trees at each call.
             self._apply = learner.form.trees(params).predict
-            self._predicts_rates = learner.form.loss in ("poisson", "cox")
+            self._predicts_rates = learner.form.loss in ("poisson", "cox", "survival")
 
     @cached_property
     def _row_encoder(self) -> RowEncoder:

@@ -42,7 +42,7 @@ _TABLE: Final = _declare(
     owner="test columns tables decimal thousands na_values keep_default_na parse_dates date_format codebook_mismatch header"
     " delimiter encoding skiprows sheet n_features zero_based value_labels catalog query query_file table",
     encodes="encode categories drop_first missing standardize task positive_class",
-    selects="target threshold event event_value exposure split_by weight",
+    selects="target threshold event event_value competing_value horizon exposure split_by weight",
     excludes="drop ids party",
     matched="person codebook study features",
 )

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hansa.core.chat_scores import ChatComparison, Memorization
+from hansa.core.horizon import Horizon
 
 Source: TypeAlias = Literal["parties", "unseen", "central", "guest", "site", "file"]
 """Whose rows were scored: the training sites' together, those of the sites that did not train, the server's test set, a
@@ -183,6 +184,8 @@ class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         events: those of them who have a row of the second of two classes; None if it is withheld or unknown.
         risks: the figures of that class's probabilities, if there are any.
         by, subgroups: the column that divides the people, and the results of each part.
+        horizon: that of a survival model. Its second class is the event by then, and the rows are weighted for censoring.
+        c_index_interval: the 95% confidence interval of its metric ``c_index``, which compares the people of one site.
     """
 
     source: Source
@@ -211,6 +214,8 @@ class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     risks: RiskFigures | None = None
     by: str = ""
     subgroups: list[Subgroup] = []
+    horizon: Horizon | None = None
+    c_index_interval: tuple[float, float] | None = None
 
     def __post_init__(self) -> None:
         n_classes = len(self.class_shares)

@@ -15,7 +15,7 @@ from hansa.errors import DataError, nearest
 _KEYS: Final = ("source", "person", "options", "columns")
 _MAIN_OPTIONS: Final = (
     "target", "party", "missing", "categories", "drop_first", "codebook", "codebook_mismatch", "threshold", "task",
-    "standardize", "split_by", "weight", "event", "event_value", "exposure", "study", "tables", "test",
+    "standardize", "split_by", "weight", "event", "event_value", "competing_value", "horizon", "exposure", "study", "tables", "test",
 )  # fmt: skip
 """The options that describe examples, which only the rows of the main table become."""
 

@@ -29,6 +29,7 @@ from hansa.data.signature.affine import Affine, add_scaling, list_features
 from hansa.errors import ConfigError, MissingExtra, join_names
 from hansa.export.onnx_calendar import find_date_parts, prepend_date_parts
 from hansa.export.onnx_graph import IR_VERSION, OPSET, GraphPart, Value
+from hansa.export.onnx_survival import compute_risks
 from hansa.export.onnx_trees import convert_trees
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
@@ -319,7 +320,7 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
         tensors.append(numpy_helper.from_array(np.ascontiguousarray(bias[0]), bias_name))
 
         is_last = index == len(layers) - 1
-        sum_name = "output" if is_last and not is_bounded else f"sum_{index}"
+        sum_name = "output" if is_last and not is_bounded and network.loss != "survival" else f"sum_{index}"
         nodes.append(helper.make_node("Gemm", [value, weight_name, bias_name], [sum_name], transB=1))
 
         if not is_last:
@@ -329,8 +330,17 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
         elif is_bounded:
             nodes.append(helper.make_node("Relu", [sum_name], ["output"]))
 
+    n_columns = network.widths[-1]
+    if network.loss == "survival":
+        part = GraphPart("survival")
+        risks = compute_risks(part.cast(Value(part, sum_name), np.float64), n_columns)
+        result = part.cast(risks, params.flat.dtype)
+        nodes += [*part.nodes, helper.make_node("Identity", [result.name], ["output"])]
+        tensors += part.constants
+        n_columns = 1
+
     features = helper.make_tensor_value_info("features", elem_type, ["rows", network.n_features])
-    output = helper.make_tensor_value_info("output", elem_type, ["rows", network.widths[-1]])
+    output = helper.make_tensor_value_info("output", elem_type, ["rows", n_columns])
     graph = helper.make_graph(nodes, "hansa", [features], [output], tensors)
     model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", OPSET)], ir_version=IR_VERSION)
     if network.bends:

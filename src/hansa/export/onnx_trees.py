@@ -16,6 +16,7 @@ import numpy as np
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.export.onnx_graph import IR_VERSION, OPSET, GraphPart, Value
+from hansa.export.onnx_survival import compute_risks
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree
 from hansa.learners.boosting.losses import MAX_EXPONENT
@@ -46,26 +47,30 @@ def convert_trees(trees: Trees, *, rounds_to_float32: bool, skips_incomplete_row
     if trees.is_bounded:
         scores = part.apply("Max", scores, 0.0)
 
-    output = _apply_inverse_link(trees.loss, scores)
+    output = _apply_inverse_link(trees, scores)
     if skips_incomplete_rows:
         is_incomplete = part.apply("IsNaN", part.apply("ReduceSum", features, np.array([1], np.int64)))
         output = part.apply("Where", is_incomplete, np.nan, output)
 
+    n_columns = 1 if trees.loss == "survival" else attributes["n_targets"]
     graph = helper.make_graph(
         nodes=[*part.nodes, helper.make_node("Identity", [output.name], ["output"])],
         name="hansa",
         inputs=[helper.make_tensor_value_info("features", TensorProto.DOUBLE, ["rows", len(trees.bins.edges)])],
-        outputs=[helper.make_tensor_value_info("output", TensorProto.DOUBLE, ["rows", attributes["n_targets"]])],
+        outputs=[helper.make_tensor_value_info("output", TensorProto.DOUBLE, ["rows", n_columns])],
         initializer=part.constants,
     )
     opsets = [helper.make_opsetid("", OPSET), helper.make_opsetid(_ML_DOMAIN, _ML_OPSET)]
     return helper.make_model(graph, opset_imports=opsets, ir_version=IR_VERSION)
 
 
-def _apply_inverse_link(loss: str, scores: Value) -> Value:
+def _apply_inverse_link(trees: Trees, scores: Value) -> Value:
+    loss = trees.loss
     part = scores.part
     if loss in ("logistic", "softmax"):
         return part.apply("Softmax", scores, axis=1)
+    if loss == "survival":
+        return compute_risks(scores, len(trees.start))
     if loss in ("poisson", "cox"):
         return part.apply("Exp", part.apply("Clip", scores, -MAX_EXPONENT, MAX_EXPONENT))
     return scores

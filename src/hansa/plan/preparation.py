@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
 from hansa.core.capabilities import get_learner_facts
+from hansa.core.horizon import parse_horizon
 from hansa.core.introspection import get_field_values
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.protocol import Protocol, get_protocol_facts
@@ -24,7 +25,10 @@ AUTO: Final = "auto"
 """The value of ``missing`` and ``standardize`` that leaves the choice to each site's source, or else to the learner."""
 ENCODING_OPTIONS: Final = ("drop", "encode", "categories", "drop_first", "missing", "standardize", "task")
 """The options that say how columns become features and targets."""
-OUTCOME_OPTIONS: Final = ("task", "threshold", "positive_class", "event", "event_value", "exposure")
+OUTCOME_OPTIONS: Final = (
+    *("task", "threshold", "positive_class", "exposure"),
+    *("event", "event_value", "competing_value", "horizon"),
+)
 """The options that describe the target."""
 OPTIONS: Final = tuple(dict.fromkeys((*ENCODING_OPTIONS, *OUTCOME_OPTIONS, "split_by", "weight")))
 """The options of a table source that a plan decides, besides its ``target``."""
@@ -36,6 +40,7 @@ MODEL_SETTINGS: Final = (BENDS, NON_NEGATIVE)
 """The settings that the model applies, and not the reader of a table."""
 _SETTINGS: Final = (*OPTIONS, "split_key", "dates", *MODEL_SETTINGS)
 """The settings of ``[preparation]``. A source has only the :data:`OPTIONS`."""
+_LIST_SETTINGS: Final = ("drop", "encode", "dates", "event_value", "competing_value")
 _CHOICES: Final = {
     "missing": (AUTO, "error", "drop", "mean", "keep"),
     "standardize": (AUTO, "none", "global", "party"),
@@ -63,9 +68,7 @@ def check_preparation(protocol: Protocol, preparation: Mapping[str, Any]) -> lis
     """Return the errors in a ``[preparation]`` table that show without the data."""
     errors = []
     for key, value in preparation.items():
-        items = (
-            value if isinstance(value, list | tuple) and key in ("drop", "encode", "dates", "event_value") else [value]
-        )
+        items = value if isinstance(value, list | tuple) and key in _LIST_SETTINGS else [value]
         if key not in _SETTINGS:
             errors.append(f"[preparation] has no setting '{key}'; {nearest(key, _SETTINGS)}")
         elif key == "split_key" and is_vertical(protocol):
@@ -76,7 +79,7 @@ def check_preparation(protocol: Protocol, preparation: Mapping[str, Any]) -> lis
             errors.append(
                 "[preparation] dates makes sites agree on a column's type, which a vertical plan does not need"
             )
-        elif key in MODEL_SETTINGS and is_vertical(protocol):
+        elif key in (*MODEL_SETTINGS, "horizon", "competing_value") and is_vertical(protocol):
             errors.append(f"[preparation] {key} is for horizontal plans; remove it")
         elif key in MODEL_SETTINGS and not isinstance(value, bool):
             errors.append(f"[preparation] {key} must be true or false, not {value!r}")
@@ -221,17 +224,28 @@ def can_bound_predictions(learner: Learner) -> bool:
 
 
 def _adapt_loss(plan: PlanParts) -> Learner:
-    """Return the plan's learner. Trees that have the default loss get the one for the outcome that the plan states."""
+    """Return the plan's learner. One that leaves its loss open gets the one for the outcome that the plan states."""
     learner: Learner = plan.learner
-    if not isinstance(plan.learner, TreeLearner) or not get_learner_facts(learner).infers_loss:
-        return learner
-
+    facts = get_learner_facts(learner)
     options = get_stated_options(plan)
-    if options.get("event"):
-        loss = "cox"
-    elif options.get("exposure"):
-        loss = "poisson"
-    else:
+    has_open_trees = isinstance(learner, TreeLearner) and facts.infers_loss
+
+    if options.get("exposure") and has_open_trees:
+        return replace(learner, loss="poisson")  # type: ignore[type-var]
+    if "horizon" not in get_field_values(learner):
+        return replace(learner, loss="cox") if options.get("event") and has_open_trees else learner  # type: ignore[type-var]
+
+    # The Cox loss needs all rows of a risk set in one place, as when each site grows trees of its own.
+    can_use_cox = bool(get_field_values(plan.protocol).keys() & {"bagging", "cyclic"}) and plan.protocol.apart
+    if facts.loss == "cox" and can_use_cox and not options.get("horizon"):
         return learner
 
-    return replace(learner, loss=loss)  # type: ignore[type-var]
+    leaves_loss_open = facts.infers_loss or facts.loss in ("auto", "mse")
+    if facts.loss not in ("cox", "survival") and not (options.get("event") and leaves_loss_open):
+        return learner
+
+    settings: dict[str, Any] = {"loss": "survival"}
+    if options.get("horizon"):
+        settings["horizon"] = parse_horizon(options["horizon"])
+        settings["competing_event"] = bool(list_names(options.get("competing_value", ())))
+    return replace(learner, **settings)  # type: ignore[type-var]

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from hansa.config import schema
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.introspection import implements
 from hansa.core.learner import TreeLearner
 from hansa.core.learner.optional import SupportsScaling, SupportsTargetScaling
@@ -43,7 +44,8 @@ def adapt_to_scaling(plan: PlanParts) -> dict[str, Any]:
     elif standardize == AUTO:
         codebook = {column: _complete_entry(entry) for column, entry in codebook.items()}
 
-    if can_carry and standardize == AUTO and implements(plan.learner, SupportsTargetScaling):
+    is_survival = get_learner_facts(plan.learner).loss == "survival"
+    if can_carry and standardize == AUTO and not is_survival and implements(plan.learner, SupportsTargetScaling):
         target = plan.target or options.get("target", "")
         entry = codebook.get(target, {})
         request = request._replace(target=(entry.get("mean", UNSCALED[0]), entry.get("deviation", UNSCALED[1])))

@@ -30,6 +30,7 @@ from hansa.data.readers.derived.variables import get_recorded_study
 from hansa.data.signature.affine import list_columns
 from hansa.errors import ConfigError, join_names
 from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
+from hansa.learners.survival import find_horizon
 from hansa.plan import Plan
 from hansa.plan.preparation import (
     AUTO,
@@ -126,11 +127,6 @@ def read_finished_model(
             " predicts jointly, and reports the metrics if the guest's rows have labels"
         )
 
-    if get_stated_options(plan).get("event"):
-        raise ConfigError(
-            "a survival model has neither an AUC nor R²; compute a C-index from the output of hansa predict"
-        )
-
     try:
         artifact = saved.artifact(best=best or path.name == model_file.BEST)
     except ConfigError as error:
@@ -175,10 +171,16 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
         rows: as for :class:`~hansa.horizontal.model_evaluation.ModelEvaluation`.
         sites: the sites to invite; none for a local table.
         target: the column with the labels, in place of the training's.
+
+    Raises:
+        ConfigError: the labels cannot be read as in the training.
     """
     artifact = model.artifact
     recipe = artifact.signature.recipe
     training = model.training
+    if training is None and find_horizon(artifact.learner, artifact.params) is not None:
+        raise ConfigError("a model's file does not record which rows are censored; evaluate its run's folder instead")
+
     site = sites[0] if len(sites) == 1 else ""
 
     trained_sites, knows_sites = _trace_sites(model, is_split_repeated=model.has_repeatable_split and not target)

@@ -7,7 +7,7 @@ from typing import Final
 
 from markupsafe import Markup
 
-from hansa.artifacts.assessment_text import format_headline, list_remarks, name_classes, state_headline
+from hansa.artifacts.assessment_text import format_headline, list_remarks, name_outcomes, state_headline
 from hansa.artifacts.paper_figures import list_subgroup_caveats, tabulate_figures
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.assessment import Assessment
@@ -46,7 +46,7 @@ def _render_figures(run: SavedRun, assessment: Assessment) -> Markup:
 
     notes = ["Brackets hold 95% confidence intervals."]
     if assessment.events is not None:
-        event = name_classes(quality.read_classes(run), 2)[1]
+        event = name_outcomes(assessment, quality.read_classes(run))[1]
         notes.append(f"Events are the people with {event!r}.")
     if assessment.risks is not None:
         notes.append(
@@ -79,6 +79,11 @@ def explain_headline(run: SavedRun, assessment: Assessment) -> list[str]:
     sentences = [_SCALES[assessment.headline]]
     if len(assessment.class_shares) > 2:
         sentences.append("It is the mean over the classes, each against the rest.")
+    if assessment.horizon is not None:
+        sentences.append(
+            "It concerns the event by the horizon. The C-index is the share of pairs of people at one site in which the"
+            " earlier event has the higher risk."
+        )
     if assessment.by_label:
         sentences.append("It is the mean over the targets, and its interval errs on the wide side.")
     if assessment.interval is not None:
@@ -101,7 +106,7 @@ def explain_headline(run: SavedRun, assessment: Assessment) -> list[str]:
 
 def draw_curves(run: SavedRun, assessment: Assessment) -> list[Markup]:
     """Return a classifier's ROC, calibration and decision curves, or a regression's error beside that of a constant."""
-    classes = name_classes(quality.read_classes(run), len(assessment.class_shares))
+    classes = name_outcomes(assessment, quality.read_classes(run))
     charts = [
         classification.draw_roc(assessment, classes),
         classification.draw_calibration(assessment, classes),
@@ -129,7 +134,7 @@ def render_predictions(run: SavedRun, assessments: Sequence[Assessment]) -> Mark
     cells = [render_importance(run)]
     if assessments:
         first = assessments[0]
-        classes = name_classes(quality.read_classes(run), len(first.class_shares))
+        classes = name_outcomes(first, quality.read_classes(run))
         cells = [
             classification.render_thresholds(first, classes, is_vertical=facts.get_kind(run).layout == "vertical"),
             *cells,

@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from hansa.core.capabilities import get_capabilities, get_stage_facts
+from hansa.core.capabilities import get_capabilities, get_learner_facts, get_stage_facts
 from hansa.core.examples import LocalData
 from hansa.core.introspection import implements
 from hansa.core.learner.optional import SupportsTargetScaling
@@ -141,7 +141,8 @@ def _list_scale_warnings(plan: Plan, data: FederatedData) -> list[str]:
         magnitudes = {f"the column '{name}'": float(np.mean(magnitude)) for name, magnitude in by_feature}
 
     has_scaled_target = request.target != UNSCALED or (is_agreed and implements(plan.learner, SupportsTargetScaling))
-    if is_table and not (data.classes or plan.targets) and not has_scaled_target:
+    is_amount = not (data.classes or plan.targets) and get_learner_facts(plan.learner).loss != "survival"
+    if is_table and is_amount and not has_scaled_target:
         magnitudes["the target"] = float(estimate_magnitudes(data.y).mean())
 
     name = max(magnitudes, key=magnitudes.__getitem__, default="")

@@ -44,6 +44,7 @@ from hansa.starter.findings import (
     read_listed_findings,
     summarize_findings,
 )
+from hansa.starter.follow_up import choose_horizon
 from hansa.starter.guesses import Guess, guess_amount, guess_findings, guess_site
 from hansa.starter.head import format_head
 from hansa.starter.headers import list_header_columns, read_header
@@ -73,16 +74,13 @@ if TYPE_CHECKING:
 _METHOD: Final = """\
 [protocol]
 name = "boosting"         # for a linear model or an MLP: "fedavg"
-{histograms}
+
 [learner]
 name = "boosted_trees"    # with "fedavg": "{linear}" or "mlp"
 
 [[aggregation]]
 name = "secure_sum"       # hides each site's part of a sum, but not the total
 """
-_EXACT_HISTOGRAMS: Final = (
-    "propose_trees = false     # survival times need exact histograms, which each node's owner must admit\n"
-)
 _PRIVATE_METHOD: Final = """\
 [protocol]
 name = "fedavg"           # for boosted trees: hansa init --model trees
@@ -123,6 +121,7 @@ class Draft:
         model: ``"linear"`` or ``"trees"``; empty if the features decide.
         classes: the classes that the plan lists; none if the run finds them.
         guesses: the choices that the data could not decide.
+        follow_up: the lines on a survival model's horizon and events.
         findings: the model's outputs, if it has several. ``target`` is then the first column that they come from.
     """
 
@@ -138,6 +137,7 @@ class Draft:
     model: str = ""
     classes: Sequence[str] = ()
     guesses: Sequence[Guess] = ()
+    follow_up: Sequence[str] = ()
     findings: Findings | None = None
 
     @property
@@ -145,7 +145,7 @@ class Draft:
         """Whether the model is linear, which suits a backbone's many correlated features, and loses least to DP's noise."""
         if self.model or self.findings:
             return self.model != "trees"
-        if self.preparation.keys() & {"event", "exposure"}:  # only trees fit survival times and rates
+        if "exposure" in self.preparation:  # only trees fit rates
             return False
         return bool(self.inputs.embeddings) or (self.private and self.preparation["task"] != "auto")
 
@@ -183,6 +183,10 @@ class Draft:
         """Return the plan's text."""
         name = name_after(self.target.name)
         purpose = f"Train a model that predicts {self.target.name[:200]}."
+        if "event" in self.preparation:
+            name = name_after(self.preparation["event"])
+            purpose = f"Train a model that predicts the risk of {self.preparation['event'][:200]}."
+
         if self.are_class_folders:
             name = "images"
             purpose = "Train a model that classifies images."
@@ -229,8 +233,7 @@ class Draft:
         task = self.preparation["task"]
         linear = "linear" if task == "regression" or self.findings else "softmax"
         if not self.is_linear:
-            needs_histograms = "event" in self.preparation and not self.private
-            return _METHOD.format(linear=linear, histograms=_EXACT_HISTOGRAMS if needs_histograms else "")
+            return _METHOD.format(linear=linear)
         if self.private and not self.inputs.embeddings:
             return _PRIVATE_METHOD.format(linear=linear, padding=" " * (17 - len(linear)))
 
@@ -243,6 +246,7 @@ class Draft:
             columns=len(self.inputs.features) - embeddings,
             private=self.private,
             targets=len(self.findings.names) if self.findings else 1,
+            has_survival_times="event" in self.preparation,
         )
 
     def summarize(self) -> list[str]:
@@ -263,10 +267,11 @@ class Draft:
 
         lines = [read, f"Predicts {self.target.name} ({task}) from {columns}"]
         if "event" in self.preparation:
-            lines[1] = f"Predicts the relative hazard of {self.preparation['event']} from {columns}"
-            lines.append(
-                f"A higher hazard means an earlier event; the model does not predict {self.target.name} itself"
-            )
+            by_when = f"{self.target.name} = {self.preparation.get('horizon', 'a horizon that the run chooses')}"
+            lines[1:] = [
+                f"Predicts the risk of {self.preparation['event']} by {by_when}, from {columns}",
+                *self.follow_up,
+            ]
         if self.preparation.get(NON_NEGATIVE):
             lines.append(
                 f"No value of {self.target.name} is negative, so no prediction will be (non_negative in the plan)"
@@ -361,6 +366,7 @@ def draft_from_tables(
     codebook: Mapping[str, Any] | None = None,
     text: Sequence[str] = (),
     model: str = "",
+    horizon: float | None = None,
     published: Mapping[str, DatasetEntry] | None = None,
     on_step: Callable[[str], None] = ignore_step,
 ) -> Draft | VerticalDraft:
@@ -382,6 +388,8 @@ def draft_from_tables(
         parties, outlines = read_party_tables(arguments, target, published)
         if parties and further_targets:
             raise DataError("these tables need a vertical plan, which predicts one column; name only one target")
+        if parties and horizon is not None:
+            raise DataError("these tables need a vertical plan, which predicts relative hazards; omit --horizon")
         if parties:
             return draft_vertical(parties, outlines, folder, **options)
         if published:
@@ -392,7 +400,7 @@ def draft_from_tables(
         headers = {Path(path).stem: header for path in arguments if (header := read_header(Path(path)))}
         if len(headers) == len(arguments):
             columns = list_header_columns(headers)
-            return _draft(columns, [target, *further_targets], Located(headers, {}, {}), **options)
+            return _draft(columns, [target, *further_targets], Located(headers, {}, {}), horizon=horizon, **options)
         located = locate_tables(arguments, folder)
     else:
         names = map(str, data) if isinstance(data, Mapping) else (f"site-{index + 1}" for index in range(len(tables)))
@@ -408,7 +416,7 @@ def draft_from_tables(
         columns = _read_class_folders(located)
     else:
         columns = read_columns(located.sources, target, on_step=on_step)
-    return _draft(columns, [target, *further_targets], located, on_step=on_step, **options)
+    return _draft(columns, [target, *further_targets], located, horizon=horizon, on_step=on_step, **options)
 
 
 def _count_bytes(located: Located) -> int:
@@ -502,6 +510,7 @@ def _draft(
     codebook: Mapping[str, Any],
     text: Sequence[str],
     model: str,
+    horizon: float | None = None,
     on_step: Callable[[str], None] = ignore_step,
 ) -> Draft:
     """Make the choices that the options of the user's source leave open."""
@@ -523,7 +532,7 @@ def _draft(
     targets = [columns.pop(fold(name)) for name in target_names]
     target = targets[0]
     located = _state_encoded_target(located, target)
-    stated = located.options
+    stated = located.options if horizon is None else {**located.options, "horizon": str(horizon)}
     has_findings = _has_findings(targets, stated, model)
 
     task = "classification" if has_findings else find_stated_task(stated) or choose_task(target)
@@ -538,8 +547,10 @@ def _draft(
 
     if model == "linear" and task == "auto":
         raise DataError(f"a linear model must know whether '{target.name}' holds classes; pass a file with some rows")
-    if model == "linear" and stated.keys() & {"event", "exposure"}:
-        raise DataError("only boosted trees fit survival times and rates here; omit --model linear")
+    if model == "linear" and "exposure" in stated:
+        raise DataError("only boosted trees fit rates here; omit --model linear")
+
+    horizon, follow_up = choose_horizon(target, columns, stated, is_required=private or model == "linear")
 
     warn_of_other_spellings(list(columns.values()))
     inputs = choose_inputs(columns, target, located, private=private, described=codebook.keys(), text=text)
@@ -574,6 +585,9 @@ def _draft(
 
     stated_preparation = {option: value for option, value in stated.items() if option != "features"}
     preparation = {"task": task, **stated_preparation, **inputs.preparation}
+    if horizon is not None:
+        preparation["horizon"] = horizon
+
     guesses = list(task_guesses)
     if findings and len(targets) == 1:
         guesses.append(guess_findings(target.name))
@@ -591,6 +605,7 @@ def _draft(
         are_class_folders=located.are_class_folders,
         model=model,
         guesses=guesses,
+        follow_up=follow_up,
         findings=findings,
     )
     if private and draft.is_linear and inputs.has_measurements:

@@ -6,7 +6,8 @@ rows, and the server adds momentum. With weights by rows, that is the heavy-ball
 The settings follow from two bounds on the curvature of that loss, and need no pass of the backbone:
 
     L  = c * (1 + columns + embeddings * EMBEDDING_NORM^2) + l2     above: c is 1/2 for cross-entropy, 2 for squared error,
-                                                                    and 1/4 for each logistic output
+                                                                    1/4 for each logistic output, and 1 for survival times,
+                                                                    since a person has at most one event
     l2 = precision / rows                                           below: a Gaussian prior on the weights
 
 The method is stable for a learning rate below 2 (1 + momentum) / L, and needs a multiple of sqrt(L / l2) rounds.
@@ -54,7 +55,14 @@ _ASSUMED_ROWS: Final = 1000
 
 
 def format_head(
-    site_rows: Sequence[int], *, classes: int | None, embeddings: int, columns: int, private: bool, targets: int = 1
+    site_rows: Sequence[int],
+    *,
+    classes: int | None,
+    embeddings: int,
+    columns: int,
+    private: bool,
+    targets: int = 1,
+    has_survival_times: bool = False,
 ) -> str:
     """Return a plan's protocol, learner and aggregation.
 
@@ -64,6 +72,7 @@ def format_head(
         embeddings, columns: the numbers of embedded and of other features.
         private: whether the plan has differential privacy.
         targets: the number of the plan's ``targets``, if it has several. ``classes`` then plays no part.
+        has_survival_times: whether the model predicts a risk by a horizon.
     """
     # The more classes there are, the larger is the logit that singles one out. A logistic output is the difference between
     # the logits of two classes, so it has half their curvature and half their precision.
@@ -71,6 +80,10 @@ def format_head(
         learner = "linear"
         loss_curvature = 0.25
         precision = 1.0
+    elif has_survival_times:
+        learner = "linear"
+        loss_curvature = 1.0
+        precision = 12.0
     elif classes is None:
         learner = "linear"
         loss_curvature = 2.0

@@ -29,6 +29,7 @@ name = "boosting"
 {settings}
 [learner]
 name = "boosted_trees"
+{learner}
 [[aggregation]]
 name = "secure_sum"
 """
@@ -39,7 +40,7 @@ aggregation = [{ name = "secure_sum" }]
 """
 
 
-def make_hospitals(blank=np.nan):
+def make_hospitals(blank=np.nan, has_times=False):
     rng = np.random.default_rng(3)
     hospitals = {}
     for name, rows in {"north": 500, "south": 400, "west": 300}.items():
@@ -47,6 +48,9 @@ def make_hospitals(blank=np.nan):
             [rng.normal(size=(rows, 3)), rng.lognormal(size=rows), rng.random(rows) < 0.3, np.zeros(rows)]
         )
         y = 1 * (x[:, 2] + 4 * (x[:, 0] > 0) * (x[:, 1] > 0) + rng.logistic(size=rows) > 2)
+        if has_times:
+            death, last_visit = rng.exponential(np.where(y, 3.0, 30.0)), rng.uniform(1, 14, rows)
+            y = np.where(death < last_visit, death, -last_visit)
         if name == "north":
             x[0] = [6.0, -6.0, blank, 900.0, 1.0, 1.0]
 
@@ -55,7 +59,7 @@ def make_hospitals(blank=np.nan):
     return hs.data.from_parties(hospitals, missing="keep")
 
 
-def run_on_nodes(folder, monkeypatch, data, settings="", min_rows=Policy.min_rows):
+def run_on_nodes(folder, monkeypatch, data, settings="", min_rows=Policy.min_rows, learner=""):
     """Return the model, each task of the training with its sum, and the sums of the evaluation."""
     sums = []
     score_totals = []
@@ -74,7 +78,7 @@ def run_on_nodes(folder, monkeypatch, data, settings="", min_rows=Policy.min_row
     async def run():
         policy = replace(ANYTHING, min_rows=min_rows)
         async with federation(folder, data, policy=policy) as fed:
-            return await fed.run(PLAN.format(settings=settings))
+            return await fed.run(PLAN.format(settings=settings, learner=learner))
 
     monkeypatch.setattr(Summation, "aggregate", record_sum)
     monkeypatch.setattr(Packing, "unpack", record_scores)
@@ -91,7 +95,7 @@ def list_cells(task, total, model, x):
     trees = decode_trees(task.proposed, "log_loss", bins=model.bins.count).trees
     in_leaves = [tree.leaves(codes) == leaf for tree in trees for leaf in np.flatnonzero(tree.column < 0)]
 
-    totals = Totals.from_vector(total, outputs=1, n_bands=bands.size)
+    totals = Totals.from_vector(total, outputs=len(model.start), n_bands=bands.size)
     assert totals.leaves[:, 2].tolist() == [members.sum() for members in in_leaves]
     return np.array([*in_bands, *in_leaves])
 
@@ -103,10 +107,11 @@ def find_smallest_band_of_scores(score_totals):
     return sizes[sizes > 0].min()
 
 
-@pytest.mark.parametrize("min_rows", [Policy.min_rows, 25])
-def test_every_total_covers_enough_people(tmp_path, monkeypatch, min_rows):
-    data = make_hospitals()
-    model, sums, score_totals = run_on_nodes(tmp_path, monkeypatch, data, min_rows=min_rows)
+@pytest.mark.parametrize(("min_rows", "has_times"), [(Policy.min_rows, False), (25, False), (Policy.min_rows, True)])
+def test_every_total_covers_enough_people(tmp_path, monkeypatch, min_rows, has_times):
+    data = make_hospitals(has_times=has_times)
+    learner = 'loss = "survival"\nhorizon = 10' if has_times else ""
+    model, sums, score_totals = run_on_nodes(tmp_path, monkeypatch, data, min_rows=min_rows, learner=learner)
     assert {type(task) for task, _ in sums} == {BinTask, ProposalTask}
 
     x = np.concatenate([data.shard(site).train.x for site in range(3)])

@@ -27,14 +27,11 @@ def test_a_secure_sum_of_histograms_needs_no_clip():
         ("target=price", "squared_error"),
         ("target=age", "squared_error"),
         ("target=age&exposure=years", "poisson"),
-        ("target=age&event=sign", "cox"),
+        ("target=age&event=sign", "survival"),
     ],
 )
 def test_the_loss_follows_from_the_task(tmp_path, options, loss, protocol):
     write_sites(tmp_path)
-    if loss == "cox":
-        protocol += "\npropose_trees = false"
-
     inferred = hs.simulate(load_plan(tmp_path, options, protocol=protocol))
     stated = hs.simulate(load_plan(tmp_path, options, f'loss = "{loss}"', protocol))
 
@@ -53,7 +50,7 @@ def test_a_server_without_rows_tells_a_numeric_column_from_float_labels(tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("loss", ["squared_error", "absolute_error", "cox"])
+@pytest.mark.parametrize("loss", ["squared_error", "absolute_error", "survival"])
 def test_compact_messages_give_the_same_model(monkeypatch, loss):
     rng = np.random.default_rng(0)
     x = np.column_stack([rng.normal(size=(300, 2)), rng.random((300, 60)) < np.geomspace(0.001, 1, 60)])

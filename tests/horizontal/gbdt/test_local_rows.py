@@ -16,7 +16,7 @@ def train(loss="squared_error"):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("loss", ["squared_error", "cox"])
+@pytest.mark.parametrize("loss", ["squared_error", "survival"])
 def test_losing_the_memo_changes_nothing(monkeypatch, loss):
     expected = train(loss)
     monkeypatch.setattr(LocalRows, "of", lambda me: LocalRows(me.data.train))

@@ -336,12 +336,12 @@ def test_trees_that_cannot_be_proposed_need_a_stated_choice(tmp_path, learner):
 
 
 @pytest.mark.slow
-def test_survival_times_get_exact_histograms_only_if_the_plan_says_so(tmp_path):
+def test_the_absolute_error_gets_exact_histograms_only_if_the_plan_says_so(tmp_path):
     write_sites(tmp_path)
     with pytest.raises(ConfigError, match="set propose_trees = false"):
-        load_plan(tmp_path, "target=age&event=sign")
+        load_plan(tmp_path, "target=age", 'loss = "absolute_error"')
 
-    plan = load_plan(tmp_path, "target=age&event=sign", protocol="rounds = 3\npropose_trees = false")
+    plan = load_plan(tmp_path, "target=age", 'loss = "absolute_error"', "rounds = 3\npropose_trees = false")
     assert hs.simulate(plan, progress=False).status == "completed"
 
 

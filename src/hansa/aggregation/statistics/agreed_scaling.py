@@ -24,6 +24,7 @@ import numpy as np
 
 from hansa.aggregation.statistics.exact_sum import ExactSum, has_robust_rule, make_summation
 from hansa.aggregation.statistics.moments import WIDTH, compute_moments, compute_scaling, describe_hidden
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.examples import Examples, LocalData
 from hansa.core.introspection import implements
 from hansa.core.learner import Learner
@@ -141,9 +142,9 @@ class ScalingAgreement:
     def measure(self, me: Party) -> Array:
         """Return this site's moments."""
         request = self.protocol.scaling_request
-        with_target = (
-            request.standardizes and request.target == UNSCALED and implements(self.learner, SupportsTargetScaling)
-        )
+        reads_times = get_learner_facts(self.learner).loss == "survival"  # their unit is the horizon
+        can_scale_target = implements(self.learner, SupportsTargetScaling) and not reads_times
+        with_target = request.standardizes and request.target == UNSCALED and can_scale_target
         return compute_moments(me.data, with_target)
 
     async def contribute(self, me: Party, server: str) -> None:

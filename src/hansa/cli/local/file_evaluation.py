@@ -32,6 +32,7 @@ from hansa.learners.evaluation.assessing import assess_scores
 from hansa.learners.evaluation.finished_models import add_difference, predict_rows, sum_site_scores
 from hansa.learners.evaluation.score_bands import MIN_PEOPLE
 from hansa.learners.evaluation.subgroups import GroupedScores, add_subgroups, score_by_value
+from hansa.learners.survival import find_horizon
 from hansa.plan import Plan
 from hansa.plan.preparation import get_stated_options, has_site_keys, read_source_options
 from hansa.plan.source_choices import keep_source_choices
@@ -69,6 +70,13 @@ def evaluate_file(
     is_class_folder = bool(plan.embeddings) and file.is_dir() and inference_rows.holds_images(file)
     if not plan.study.predicted and "target" not in get_stated_options(plan) and not is_class_folder:
         raise ConfigError("the model does not record the name of its target; name the column with --target")
+
+    has_survival_times = find_horizon(model.artifact.learner, model.artifact.params) is not None
+    if has_survival_times and "event" not in get_stated_options(plan):
+        raise ConfigError(
+            "the run's plan does not name the column of events, so every row would count as one; train with event under"
+            " [preparation], or evaluate at the nodes"
+        )
 
     is_held_out = rows == "held_out"
     if is_held_out:

@@ -147,6 +147,14 @@ def init(
         Literal["linear", "trees"] | None,
         typer.Option(help="The kind of model to train on --data. Default: the one that suits the data."),
     ] = None,
+    horizon: Annotated[
+        float | None,
+        typer.Option(
+            metavar="TIME",
+            help="With 'sites/*.csv?event=COLUMN', predict the risk of the event by this time, in the target's unit."
+            " Default: one that the follow-up supports.",
+        ),
+    ] = None,
     home: Home = None,
     # A shell expands an unquoted --data sites/*.csv into further arguments, which the help need not list.
     expanded: Annotated[list[Path] | None, typer.Argument(metavar="[TABLE]...", hidden=True)] = None,
@@ -177,6 +185,9 @@ def init(
     """
     tables = data or []
     targets = target or []
+    if horizon is not None and not (tables and targets):
+        raise ConfigError("--horizon needs tables of follow-up, as in --data 'sites/*.csv?event=died' --target years")
+
     if base is not None:
         if script is not None or template is not None or target or text or model:
             raise ConfigError(
@@ -210,6 +221,7 @@ def init(
             private=private,
             text=text or [],
             model=model or "",
+            horizon=horizon,
             on_step=(lambda _: None) if quiet else hint,
         )
         can_ask = sys.stdin.isatty() and sys.stderr.isatty() and not (json or quiet or file.exists())
@@ -438,6 +450,7 @@ def _draft_plan(
     private: bool,
     text: list[str],
     model: str,
+    horizon: float | None,
     on_step: Callable[[str], None],
 ) -> Draft | VerticalDraft:
     """Draft a plan from files, from the catalogue, or from the guest's file and the hosts' columns in the catalogue."""
@@ -445,7 +458,11 @@ def _draft_plan(
 
     names = [table for table in tables if _is_dataset_name(table, home)]
     if not names:
-        return draft_from_tables(tables, targets, folder, private=private, text=text, model=model, on_step=on_step)
+        return draft_from_tables(
+            tables, targets, folder, private=private, text=text, model=model, horizon=horizon, on_step=on_step
+        )
+    if horizon is not None:
+        raise ConfigError("--horizon needs one site's file; otherwise add event and horizon under [preparation]")
 
     home_dir = home_of(home, "hansa init --data NAME")
     from hansa.deployment import client

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -25,6 +26,7 @@ from hansa.data.readers.inference_rows import holds_images
 from hansa.data.signature.signature import Signature
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.model_scores import predicts_hazards
+from hansa.learners.survival import PredictsRisk, compute_relative_hazard, find_horizon
 
 
 def predict(
@@ -95,8 +97,8 @@ def predict(
     The arguments select one of four modes. The last three are for a vertical model that a federation has trained.
 
     'hansa predict RUN TABLE' predicts on this machine, from a run folder or a model file. It prints the table as CSV,
-    with an added column 'prediction', or 'relative_hazard' for a survival model. With several targets, it lists the targets whose probability
-    is at least 0.5 or the --threshold, and each target also gets a column 'probability_TARGET'. If the run is a
+    with an added column 'prediction', or 'relative_hazard' and 'risk' for a survival model. With several targets, it
+    lists the targets whose probability is at least 0.5 or the --threshold, and each target also gets a column 'probability_TARGET'. If the run is a
     simulated vertical one, TABLE holds the guest's rows, and the output has each row's ID and prediction. If a fetched
     run lacks its preprocessing, add --data NAME to take it from your node's dataset. A LoRA language model
     answers a txt file with a prompt on each line, or a CSV or JSON file with the field 'prompt' or 'messages'.
@@ -160,19 +162,14 @@ def predict(
             share = f"{result.values.count(positive):,} of {format_count(len(result.values), 'row')}"
             hint(f"Predicted {positive!r} where its probability is at least {threshold}: {share}")
 
-        column = "prediction"
-        if predicts_hazards(artifact.learner):
-            column = "relative_hazard"
-            if not quiet:
-                hint(f"The column '{column}' holds relative hazards, not times: a higher value means an earlier event")
-
+        added_columns = _name_predictions(artifact, result.values, quiet=quiet)
         _warn_of_skipped(result, artifact.signature)
         # The user has no table of a folder's files, so JSON must name them too.
         reads_files = artifact.signature.preparation or "embeddings" in artifact.signature.recipe
         with_paths = bool(reads_files) and holds_images(table)
         _print_table(
             result,
-            column,
+            added_columns,
             probabilities=probabilities or bool(result.probabilities),
             out=out,
             json=json,
@@ -183,6 +180,28 @@ def predict(
             "hansa predict needs either a TABLE or --id, or --data alone for a vertical model; --out and --probabilities "
             "apply only to a TABLE, as do --party, --best and --strict"
         )
+
+
+def _name_predictions(artifact: ModelArtifact, values: list[Any], *, quiet: bool) -> dict[str, list[Any]]:
+    """Return the columns that hold a model's predictions, and say what those of a survival model mean."""
+    learner = artifact.learner
+    if predicts_hazards(learner, artifact.params):
+        if not quiet:
+            hint(
+                "The column 'relative_hazard' holds relative hazards, not times: a higher value means an earlier event"
+            )
+        return {"relative_hazard": values}
+
+    horizon = find_horizon(learner, artifact.params)
+    if horizon is None:
+        return {"prediction": values}
+
+    assert isinstance(learner, PredictsRisk)
+    reference = learner.predict_reference(artifact.params)
+    hazards = [None if risk is None else compute_relative_hazard(risk, reference) for risk in values]
+    if not quiet:
+        hint(f"The column 'risk' holds the probability of the event by the time {horizon.time:g}")
+    return {"relative_hazard": hazards, "risk": values}
 
 
 def _answer_prompts(artifact: ModelArtifact, file: Path, *, strict: bool, trust_code: bool) -> Predictions:
@@ -203,10 +222,16 @@ def _warn_of_skipped(result: Predictions, signature: Signature) -> None:
 
 
 def _print_table(
-    result: Predictions, name: str, *, probabilities: bool, out: Path | None, json: bool, with_paths: bool
+    result: Predictions,
+    predicted: Mapping[str, list[Any]],
+    *,
+    probabilities: bool,
+    out: Path | None,
+    json: bool,
+    with_paths: bool,
 ) -> None:
     """Print or write a table with the model's predictions in added columns."""
-    added_columns: dict[str, list[Any]] = {name: result.values}
+    added_columns = dict(predicted)
     for label, column in result.probabilities.items():
         added_columns[f"probability_{label}"] = column
 

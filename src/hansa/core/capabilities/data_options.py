@@ -43,7 +43,7 @@ OPTIONS: Final[Mapping[str, Option]] = {
     ),
     "event": Option(
         "censored times (event=)",
-        "use boosted_trees with loss = 'cox', or the query cox, or remove event=",
+        "use the learner boosted_trees or linear, or the query cox, or remove event=",
         needs_learner=True,
     ),
     "split_by": Option("split_by=", "remove the option, and list its column in drop="),

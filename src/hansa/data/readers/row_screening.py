@@ -25,6 +25,7 @@ from hansa.data.codebook import CodebookEntry
 from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.typed import DateCells, NumberCells, are_labels, blank_cells, count_cells, take_cells
 from hansa.data.readers.detection.names import match_columns
+from hansa.data.readers.encoding.outcomes import find_invalid_follow_up
 from hansa.data.readers.invalid_cells import (
     Mask,
     find_invalid_cells,
@@ -66,7 +67,7 @@ def screen_table(table: RawTable, options: TableOptions, context: ReadContext) -
         return _screen_cells(table, options, context)
     if options.ids:
         return table
-    _reject_outcomes(options)
+    _reject_exposure(options)
 
     table = mark_screened(match_columns(table, list_named_columns(options)), context)
     invalid = _find_invalid(table, options, context)
@@ -91,7 +92,7 @@ def find_valid_rows(table: RawTable, options: TableOptions, context: ReadContext
     A plan decides which rows and values this table has. So there is no error even if most rows are invalid, unlike in
     :func:`screen_table`.
     """
-    _reject_outcomes(options)
+    _reject_exposure(options)
 
     # The encoder would drop the incomplete rows too, but it fails if none is left.
     if options.missing == "drop":
@@ -110,9 +111,9 @@ def mark_screened(table: RawTable, context: ReadContext) -> RawTable:
     return replace(table, layouts=[replace(layout, is_screened=True) for layout in table.layouts])
 
 
-def _reject_outcomes(options: TableOptions) -> None:
-    if options.event or options.exposure:
-        raise DataError("event= and exposure= are not supported under row-level differential privacy; remove them")
+def _reject_exposure(options: TableOptions) -> None:
+    if options.exposure:
+        raise DataError("exposure= is not supported under row-level differential privacy; remove it")
 
 
 def _find_invalid(table: RawTable, options: TableOptions, context: ReadContext) -> dict[str, Mask]:
@@ -128,6 +129,8 @@ def _find_invalid(table: RawTable, options: TableOptions, context: ReadContext) 
         markers = options.spelling.missing_markers(name, table.columns[name])
         invalid[name] = np.array([text in markers for text in table.columns[name]], bool)
 
+    if {options.event, options.target} <= table.columns.keys():
+        invalid[options.event] = find_invalid_follow_up(table, options, invalid[options.target])
     return invalid
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from hansa.core.horizon import parse_horizon
 from hansa.core.study import Study
 from hansa.data import codebook as codebooks
 from hansa.data.option_values import Names, parse_flag, parse_list, parse_mapping, parse_number
@@ -43,6 +44,8 @@ def parse_table_options(
     ids: Names = "",
     event: str = "",
     event_value: Names = "",
+    competing_value: Names = "",
+    horizon: float | None = None,
     exposure: str = "",
     person: str = "",
     columns: str | Mapping[str, Any] = "",
@@ -84,9 +87,11 @@ def parse_table_options(
         weight: the column of sample weights for training and evaluation, such as survey weights; not a feature.
         ids: the row identifier columns, on which a vertical protocol computes the intersection; not features. A table
             with ids needs no target.
-        event: for boosting with ``loss="cox"``, the column that says whether the time in ``target`` is that of an
+        event: for a survival model, the column that says whether the time in ``target`` is that of an
             event or is censored; not a feature. The targets are then the times, negated if censored.
         event_value: the values of ``event`` that mean an event; needed unless it holds 0/1, true/false or yes/no.
+        competing_value: the values of ``event`` that mean a competing event, which rules the event out; needs ``horizon``.
+        horizon: the time by which the risk of the event is predicted, in the target's unit. Later follow-up is censored.
         exposure: for a Poisson loss, the column with the exposure of the count in ``target``; not a feature. The
             targets and predictions are then rates per unit of exposure, which multiplies the sample weights.
         person: the column that identifies each row's person, so that ``min_rows`` counts people and not rows, and a
@@ -121,6 +126,8 @@ def parse_table_options(
         ids=parse_list(ids),
         event=_parse_column("event", event),
         event_value=parse_list(str(event_value) if isinstance(event_value, int) else event_value),
+        competing_value=parse_list(str(competing_value) if isinstance(competing_value, int) else competing_value),
+        horizon=None if horizon is None else parse_horizon(horizon),
         exposure=_parse_column("exposure", exposure),
         person=_parse_column("person", person),
         columns=parse_mapping(columns),

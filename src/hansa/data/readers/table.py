@@ -438,7 +438,8 @@ def _encode_rows(
 
     weights = None if parsed.weight is None else _to_array(parsed.weight.select(rows))
     if parsed.outcome is not None:
-        target, weights = combine_outcome(target, parsed.outcome.select(rows), weights, options)
+        outcome = parsed.outcome.select(rows)
+        target, weights = combine_outcome(target, outcome, weights, options, is_private=context.is_private)
 
     y = None if parsed.labels is None else parsed.labels[rows]
     classes: tuple[str, ...] = ()

@@ -71,7 +71,7 @@ class TableOptions:
         split_by: as in :class:`Dataset`; its column is not a feature.
         weight: the column of sample weights, which is not a feature; empty for none.
         ids: the row identifier columns, which are not features. A table with ids needs no target.
-        event, event_value, exposure: see :mod:`hansa.data.readers.encoding.outcomes`; the columns are not features.
+        event, event_value, competing_value, horizon, exposure: see :mod:`hansa.data.readers.encoding.outcomes`; the columns are not features.
         person: the column that identifies each row's person; see :mod:`hansa.data.readers.persons`. It is added to ``drop``.
         columns: the site's column mapping; see :mod:`hansa.data.readers.derived.mapping`.
         study: a plan's cohort and variables; see :mod:`hansa.data.readers.derived.study_table`.
@@ -98,6 +98,8 @@ class TableOptions:
     ids: tuple[str, ...] = ()
     event: str = ""
     event_value: tuple[str, ...] = ()
+    competing_value: tuple[str, ...] = ()
+    horizon: float | None = None
     exposure: str = ""
     person: str = field(default="", kw_only=True)
     positive_class: str = field(default="", kw_only=True)

@@ -191,7 +191,7 @@ def _find_task(learner: Learner) -> str:
     if isinstance(loss, Mapping):
         loss = loss.get("name")
 
-    if loss in ("mse", "l1", "huber", "squared_error", "absolute_error", "poisson"):
+    if loss in ("mse", "l1", "huber", "squared_error", "absolute_error", "poisson", "survival"):
         return "regression"
     return "classification" if loss in ("cross_entropy", "nll", "bce_with_logits", "logistic") else "auto"
 

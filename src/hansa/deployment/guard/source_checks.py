@@ -38,7 +38,7 @@ _ALTERNATIVES: Final = {
 _ONLY_FOR_TRAINING: Final = frozenset(
     (
         *("missing", "standardize", "drop_first", "split_by", "split_key", "positive_class", "dates"),
-        *("event", "event_value", "exposure", "party", "shape"),
+        *("event", "event_value", "competing_value", "horizon", "exposure", "party", "shape"),
     )
 )
 """The options that change no column of a query."""

@@ -51,14 +51,14 @@ from hansa.horizontal.gbdt.proposals.site import answer_proposal_task, choose_ch
 from hansa.horizontal.gbdt.random_trees import RandomTrees
 from hansa.horizontal.gbdt.setup import SortedColumn, count_for_binning
 from hansa.horizontal.gbdt.site_checks import SiteChecks
-from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RangeTask, RiskTask, SumTask, make_exact_sum
+from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RangeTask, SumTask, make_exact_sum
 from hansa.learners.boosting import grower, kernels
 from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
 from hansa.learners.boosting.bundles import BundledCodes
 from hansa.learners.boosting.encoding import INFERRED_LOSS, encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
-from hansa.learners.boosting.losses import LOSSES, compute_cox_grad_hess, compute_risk_terms
+from hansa.learners.boosting.losses import LOSSES
 
 _PLAIN: Final = Algorithm(lambda params, slots, *_: (params.flat, slots))
 """An algorithm without personalization, so that a client evaluates the model that it receives."""
@@ -157,7 +157,7 @@ async def run_histogram_client(
         )
         return
 
-    assert isinstance(task, BinTask | RangeTask | LeafTask | RiskTask | MedianTask | ProposalTask)
+    assert isinstance(task, BinTask | RangeTask | LeafTask | MedianTask | ProposalTask)
     if not isinstance(task, BinTask | RangeTask) and _is_past_round(me, task.number):
         await me.send(server, Withdraw(task.round, "MessageError"))  # The task is a delayed duplicate.
         return
@@ -188,7 +188,7 @@ async def _compute_local_sums(
     noise: HistogramNoise | RandomTrees | None,
     checks: SiteChecks | None,
     me: Party,
-    task: BinTask | RangeTask | LeafTask | RiskTask | MedianTask,
+    task: BinTask | RangeTask | LeafTask | MedianTask,
 ) -> Array:
     """Return the client's contribution to the sum that a task requests."""
     if isinstance(task, RangeTask):
@@ -203,8 +203,6 @@ async def _compute_local_sums(
         return await rows.compute(me, _count_for_binning, learner, rows, task, checks)
 
     state = await _update_scores(learner, me, task, has_pooled_bins=not isinstance(noise, RandomTrees))
-    if isinstance(task, RiskTask):
-        return await me.compute(_sum_risks, learner, rows.data, state, task, checks)
 
     rng = me.rng("rows", task.number)
     if isinstance(task, MedianTask):
@@ -231,7 +229,7 @@ def _count_for_binning(learner: BoostedTrees, rows: LocalRows, task: BinTask, ch
 
 
 async def _update_scores(
-    learner: BoostedTrees, me: Party, task: LeafTask | TreeTask | RiskTask | MedianTask, *, has_pooled_bins: bool
+    learner: BoostedTrees, me: Party, task: LeafTask | TreeTask | MedianTask, *, has_pooled_bins: bool
 ) -> ClientState:
     """Return the client's state advanced to the task's boosting round; it is saved once per round."""
     state = me.saved if isinstance(me.saved, ClientState) else None
@@ -315,7 +313,7 @@ def build_histograms(
     bundled = rows.recall("bundles", (codes, growing.bins.count), lambda: BundledCodes.of(codes, growing.bins.count))
 
     scores = state.scores.array
-    inputs = (scores, growing.loss, task.units, None if task.hazards is None else task.hazards.array)
+    inputs = (scores, growing.loss, task.units)
     grad_hess = rows.recall(GRADIENTS, inputs, lambda: _compute_grad_hess(learner, growing, rows, scores, task))
 
     build: Callable[..., Array] = grower.build_histograms
@@ -350,16 +348,10 @@ def _select_leaves(row_leaves: Array, nodes: list[int]) -> grower.LeafRows:
 def _compute_grad_hess(learner: BoostedTrees, model: Trees, rows: LocalRows, scores: Array, task: LeafTask) -> Array:
     """Return each row's weighted gradients and Hessians in the task's fixed-point units, shape (rows, outputs, 2)."""
     outputs = len(model.start)
-    y = rows.recall("targets", (learner.loss, outputs), lambda: learner.targets(outputs, rows.data))
+    y = rows.recall("targets", (learner.loss, learner.horizon, outputs), lambda: learner.targets(outputs, rows.data))
     weights = rows.recall("weights", (), lambda: get_weights(rows.data))
     with np.errstate(invalid="ignore"):
-        if model.loss == "cox" and task.hazards is not None:
-            # The risk sets span all parties, so each row looks up the pooled sums of its time bin.
-            time_edges = task.hazards.array[:, 0]
-            hazards = task.hazards.array[np.searchsorted(time_edges, np.abs(y)), 1:]
-            grad_hess = np.stack(compute_cox_grad_hess(scores, y, weights, hazards), axis=2) * weights[:, None, None]
-        else:
-            grad_hess = LOSSES[model.loss].differentiate(scores, y, weights)
+        grad_hess = LOSSES[model.loss].differentiate(scores, y, weights)
 
     # Infinite scores give NaN gradients, which no noise would mask.
     if not np.isfinite(grad_hess).all():
@@ -411,27 +403,6 @@ def _build_bounded_histograms(
         histograms += share * build_histograms(learner, LocalRows(data.subset(chosen)), part, task, rng)
 
     return histograms
-
-
-def _sum_risks(
-    learner: BoostedTrees, data: Examples, state: ClientState, task: RiskTask, checks: SiteChecks | None
-) -> Array:
-    """Return a client's weighted events and relative risks per time bin, in limbs of shape (2, bins, LIMBS)."""
-    y = learner.targets(1, data)
-    times = task.times.array
-    bins = np.searchsorted(times, np.abs(y))
-    terms = compute_risk_terms(state.scores.array, y, get_weights(data))
-    if checks is not None:
-        bins, terms = _check_risk_terms(checks, bins, terms, data.persons)
-    return np.stack([sum_to_limbs(values, bins, len(times)) for values in terms.T])
-
-
-def _check_risk_terms(checks: SiteChecks, bins: Array, terms: Array, persons: Array | None) -> tuple[Array, Array]:
-    """Return the time bins and the terms of the rows that may be summed. Rows with and without an event are checked apart."""
-    has_event = terms[:, 0] > 0
-    groups = [checks.select_rows(np.flatnonzero(mask), persons) for mask in (has_event, ~has_event)]
-    coarse_bins = [checks.coarsen(bins[rows], None if persons is None else persons[rows]) for rows in groups]
-    return np.concatenate(coarse_bins), terms[np.concatenate(groups)]
 
 
 def _count_residuals(

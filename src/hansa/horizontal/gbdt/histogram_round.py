@@ -1,8 +1,7 @@
 """The server's side of one boosting round, whose trees are grown from the clients' pooled histograms.
 
-With the Cox loss, a round starts with the risk-set sums on a grid of times. With the absolute error, it ends with a
-search for each leaf's median. :mod:`hansa.horizontal.gbdt.summation` explains why each step returns a state, and None
-after a dropout.
+With the absolute error, a round ends with a search for each leaf's median. :mod:`hansa.horizontal.gbdt.summation`
+explains why each step returns a state, and None after a dropout.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ import numpy as np
 from msgspec import structs
 
 from hansa.aggregation.statistics.quantile_search import QuantileSearch
-from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
 from hansa.core.params import Params
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import RunError
@@ -26,12 +24,11 @@ from hansa.horizontal.gbdt.guided_splits import guide_chances
 from hansa.horizontal.gbdt.pooled_checks import discard_if_small
 from hansa.horizontal.gbdt.random_trees import RandomTrees
 from hansa.horizontal.gbdt.summation import CHANCES_KEY, EVIDENCE_KEY, GroveState, Summation
-from hansa.horizontal.gbdt.tasks import LeafTask, MedianTask, RiskTask
+from hansa.horizontal.gbdt.tasks import LeafTask, MedianTask
 from hansa.learners.boosting.boosted_trees import BoostedTrees, make_column_sampler
 from hansa.learners.boosting.encoding import append_trees, encode_without_covers
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import PRECISION, Frontier, Tree
-from hansa.learners.boosting.losses import accumulate_hazards
 
 _RESOLUTION_ULPS: Final = 1 << 12
 """The resolution of a leaf's median in float32 ULPs, about 0.05%."""
@@ -77,13 +74,7 @@ class HistogramRound:
         if isinstance(self.noise, RandomTrees):
             return await self._grow_random_trees(self.noise, state, model, previous_trees)
 
-        hazards = None
-        if model.loss == "cox":
-            hazards, state = await self._compute_hazards(state, previous_trees)
-            if hazards is None:
-                return None, state
-
-        trees, state = await self._grow_trees(state, model, n_trees, previous_trees, hazards)
+        trees, state = await self._grow_trees(state, model, n_trees, previous_trees)
         if trees is None:
             return None, state
 
@@ -122,7 +113,7 @@ class HistogramRound:
         return append_trees(state.params, model, trees), state
 
     async def _grow_trees(
-        self, state: GroveState, model: Trees, n_trees: int, previous_trees: Params, hazards: Tensor | None
+        self, state: GroveState, model: Trees, n_trees: int, previous_trees: Params
     ) -> tuple[list[Tree] | None, GroveState]:
         """Grow a round's trees side by side; return them (None after a dropout), and the new state.
 
@@ -139,9 +130,7 @@ class HistogramRound:
         while len(leaves):
             is_root_level = not frontiers
             unscored_trees = previous_trees if is_root_level else None
-            histograms, state = await self._sum_histograms(
-                state, model, growing, leaves, unscored_trees, hazards, radix
-            )
+            histograms, state = await self._sum_histograms(state, model, growing, leaves, unscored_trees, radix)
             if histograms is None:
                 return None, state
 
@@ -167,12 +156,11 @@ class HistogramRound:
         growing: Sequence[Tree],
         leaves: Array,
         unscored_trees: Params | None,
-        hazards: Tensor | None,
         radix: Tensor | None,
     ) -> tuple[Array | None, GroveState]:
         """Return the pooled histograms of ``leaves`` (None after a dropout), and the new state.
 
-        The histograms have the shape (leaves, columns, bins, 3). ``growing``, ``leaves`` and ``hazards`` are as in
+        The histograms have the shape (leaves, columns, bins, 3). ``growing`` and ``leaves`` are as in
         :class:`LeafTask`, and ``unscored_trees`` is its ``grown``: the trees that the clients' scores still lack.
         ``radix`` is that of the :mod:`~hansa.horizontal.gbdt.compact` form.
         """
@@ -202,7 +190,6 @@ class HistogramRound:
                 leaves=Tensor(batch),
                 step=state.step,
                 hessian_step=hessian_step,
-                hazards=hazards,
             )
             total, state = await self.summation.aggregate(state, task, len(batch) * entries_per_leaf)
             if total is None:
@@ -216,23 +203,6 @@ class HistogramRound:
             unscored_trees = None  # the clients have now added these trees to their scores
 
         return histograms[0] if n_batches == 1 else np.concatenate(histograms), state
-
-    async def _compute_hazards(self, state: GroveState, previous_trees: Params) -> tuple[Tensor | None, GroveState]:
-        """Return the ``hazards`` of a :class:`LeafTask` (None after a dropout), and the new state."""
-        assert state.setup is not None
-        times = state.setup.times
-        task = RiskTask(
-            *self.summation.make_task_header(state), number=state.round + 1, grown=previous_trees, times=times
-        )
-
-        # Each time bin has two sums, of the events and of the risks, and each sum is sent as several limbs.
-        total, state = await self.summation.aggregate(state, task, 2 * len(times.array) * LIMBS)
-        if total is None:
-            return None, state
-
-        events_and_risks = from_limbs(total).reshape(2, -1).T
-        hazards = np.column_stack([times.array, accumulate_hazards(events_and_risks)])
-        return Tensor(hazards), state
 
     async def _refit_medians(
         self, state: GroveState, model: Trees, trees: Sequence[Tree]

@@ -22,7 +22,7 @@ from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.encoding import decode_trees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree, route_rows
-from hansa.learners.boosting.losses import LossName
+from hansa.learners.boosting.losses import HorizontalLossName
 
 _Value = TypeVar("_Value")
 _CACHE_KEY: Final = "boosting/rows"
@@ -173,7 +173,7 @@ def decode_request(learner: BoostedTrees, trees: Params) -> Trees:
 
 
 @lru_cache(maxsize=2)
-def _decode_shared(values: bytes, dtype: np.dtype[Any], layout: Layout, loss: LossName, bins: int) -> Trees:
+def _decode_shared(values: bytes, dtype: np.dtype[Any], layout: Layout, loss: HorizontalLossName, bins: int) -> Trees:
     """Decode a request's new and growing trees once for all simulated clients; on small tables that is much of their work."""
     model = decode_trees(Params(np.frombuffer(values, dtype), layout), loss, bins=bins)
     return replace(model, trees=tuple(model.trees))

@@ -69,9 +69,11 @@ class RandomTrees:
             raise ConfigError(f"privacy: private trees split at random; remove {' and '.join(unused)} from [learner]")
         if learner.max_depth > _MAX_DEPTH:
             raise ConfigError(f"privacy: private trees are complete; set max_depth to at most {_MAX_DEPTH}")
-        if learner.loss not in ("log_loss", "squared_error"):
-            raise ConfigError(f"privacy: trees support the losses 'log_loss' and 'squared_error', not {learner.loss!r}")
-        if learner.numbers and not self.ranges.are_learned:
+        if learner.loss not in ("log_loss", "squared_error", "survival"):
+            raise ConfigError(
+                f"privacy: trees support the losses 'log_loss', 'squared_error' and 'survival', not {learner.loss!r}"
+            )
+        if learner.loss == "squared_error" and not self.ranges.are_learned:
             self.ranges.get_target_scale()
 
     @property
@@ -97,7 +99,8 @@ class RandomTrees:
 
         # An error would reveal a row, so an invalid target or score only gives a meaningless vector within the bound.
         with np.errstate(all="ignore"):
-            vectors = LOSSES[growing.loss].differentiate(scores, data.y, np.ones(len(data))) / self._get_units(growing)
+            y = data.y / growing.horizon if growing.loss == "survival" else data.y
+            vectors = LOSSES[growing.loss].differentiate(scores, y, np.ones(len(data))) / self._get_units(growing)
             norms = np.linalg.norm(vectors, axis=(1, 2), keepdims=True)
             vectors = np.nan_to_num(vectors / np.maximum(norms / _get_clip_norm(growing), 1.0))
 

@@ -74,9 +74,9 @@ from hansa.horizontal.gbdt.proposals.messages import ProposalTask, ProposedSplit
 from hansa.horizontal.gbdt.proposals.rounds import PATIENCE, ProposalRounds
 from hansa.horizontal.gbdt.public_ranges import REMEDY, PublicRanges
 from hansa.horizontal.gbdt.random_trees import MAX_SPARE_ROUNDS, RandomTrees
-from hansa.horizontal.gbdt.setup import TIME_BINS, BinSearch
+from hansa.horizontal.gbdt.setup import BinSearch
 from hansa.horizontal.gbdt.summation import CHANCES_KEY, EVIDENCE_KEY, INDICATOR_GROUPS_KEY, GroveState, Summation
-from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RangeTask, RiskTask
+from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RangeTask
 from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.covers import estimate_cover
 from hansa.learners.boosting.encoding import append_trees, encode_trees, encode_without_covers
@@ -130,9 +130,9 @@ THREAT_MODEL: Final = ThreatModel(
             if_exact=True,
         ),
         ThreatStatement(
-            "With the Cox loss it also sees the events and risk sums per time bin, and clients get the bins and the"
-            " cumulative hazard.",
-            when=lambda run: run.learner.form.loss == "cox",
+            "If a plan with survival times states no horizon, the server also sees such a histogram of the times of"
+            " follow-up, without their events.",
+            when=lambda run: run.learner.form.guesses_horizon,
             if_exact=True,
         ),
         ThreatStatement(
@@ -214,8 +214,6 @@ _ROUNDS_PER_SPARE: Final = 20
 HELD_OUT_LOSS: Final = "received_loss"
 """The metric of a round with proposed trees: the loss on the sites' held-out rows of the model that they have received."""
 _MAX_INFERRED_CLASSES: Final = 20
-_LOSS_TASKS: Final[Mapping[str, tuple[type[Message], ...]]] = {"cox": (RiskTask,), "absolute_error": (MedianTask,)}
-"""The further requests that some losses need."""
 
 
 @final
@@ -233,8 +231,6 @@ class FederatedGBDT(ValuesClients):
     - All histograms of a tree cover the same clients. If one drops out, the round's trees restart without it. Under
       secure aggregation only the first sum may lack a client, and a later dropout ends the run, because sums with and
       without the client would reveal its own by differencing.
-    - The Cox loss uses the risk sets of all clients, with ties among the times in each of 256 bins. With ``bagging``
-      or ``cyclic`` it is stratified by client.
     - A ``[privacy]`` budget sets ``record_level_dp``. Unless the plan has ``ranges``, the splits are then drawn at random from
       the ranges of its codebook (Maddock et al., CCS 2022), and only the leaves are fitted.
     - With ``record_level_dp``, each client's rows have the record-level DP of
@@ -274,7 +270,7 @@ class FederatedGBDT(ValuesClients):
         attribution: values each client by retraining on coalitions; None disables it.
         propose_trees: whether the sites propose the trees, and the sums give only their leaf values and each column's
             totals in wide bands. It is the default in a plan, which must state false if its learner cannot work that way, as
-            with survival times, forests and the absolute error. Each total then covers at least ten people, although
+            with forests and the absolute error. Each total then covers at least ten people, although
             totals overlap and can still reveal single people's outcomes. A round is one sum. The first rounds fit an
             additive model. The run stops by itself once the loss on the sites' held-out rows no longer falls, and removes
             the trees that have clearly raised it. Otherwise, the server gets the exact histograms of all nodes, and the
@@ -367,7 +363,8 @@ class FederatedGBDT(ValuesClients):
 
     def _can_evaluate_privately(self, learner: Learner) -> bool:
         """Return whether the run trains one model, and knows in advance which round is its last."""
-        return isinstance(learner, BoostedTrees) and self.attribution is None and not self.stop.ends
+        has_bounded_scores = isinstance(learner, BoostedTrees) and not learner.has_survival_times
+        return has_bounded_scores and self.attribution is None and not self.stop.ends
 
     def _make_noise(self, learner: Learner) -> HistogramNoise | RandomTrees | None:
         """Return the run's DP mechanism, if it has one."""
@@ -540,9 +537,11 @@ class FederatedGBDT(ValuesClients):
         _require_exact_sums(aggregation)
         if self.propose_trees and not _can_propose_trees(native_learner):
             raise ConfigError(
-                "FederatedGBDT: the losses 'cox' and 'absolute_error', and forests with num_parallel_tree, need exact"
-                " histograms; remove propose_trees"
+                "FederatedGBDT: the loss 'absolute_error', and forests with num_parallel_tree, need exact histograms;"
+                " remove propose_trees"
             )
+        if self.record_level_dp is not None and native_learner.guesses_horizon:
+            raise ConfigError("privacy: survival times need a public horizon; add horizon = TIME under [preparation]")
 
         noise = self._make_noise(native_learner)
         if noise is None and self.ranges:
@@ -643,12 +642,14 @@ class FederatedGBDT(ValuesClients):
             return (BinTask, TreeTask, EvaluateTask)
         if self.propose_trees:
             return (BinTask, ProposalTask, EvaluateTask)
-        return (BinTask, LeafTask, *_LOSS_TASKS.get(learner.loss, ()), EvaluateTask)
+        if learner.loss == "absolute_error":
+            return (BinTask, LeafTask, MedianTask, EvaluateTask)
+        return (BinTask, LeafTask, EvaluateTask)
 
 
 def _can_propose_trees(learner: object) -> bool:
     """Return whether a learner's trees can be fitted from the sums of gradients in their leaves alone."""
-    return isinstance(learner, BoostedTrees) and learner.loss not in _LOSS_TASKS and learner.num_parallel_tree == 1
+    return isinstance(learner, BoostedTrees) and learner.loss != "absolute_error" and learner.num_parallel_tree == 1
 
 
 def _evaluates_in_bands(protocol: FederatedGBDT, learner: BoostedTrees) -> bool:
@@ -705,14 +706,23 @@ class _Server:
             require_unweighted(self.me.data.test)
 
         state = await self._start_or_resume()
-        return await replace(self, learner=self.learner.for_model(state.params))._train(state)
+        if self._for_model(state).learner.loss == "cox" and not self.protocol.apart:
+            raise ConfigError(
+                "this model has the Cox loss, which only bagging and cyclic training can continue; train a new one with"
+                " the plan of hansa init, which also predicts absolute risks"
+            )
+
+        if not state.binned:
+            state = replaced(await self._for_model(state)._compute_bins(state), binned=True)
+            await self.me.save(state)
+        return await self._for_model(state)._train(state)
+
+    def _for_model(self, state: GroveState) -> _Server:
+        """Return the program whose learner has what the targets have decided so far."""
+        return replace(self, learner=self.learner.for_model(state.params))
 
     async def _train(self, state: GroveState) -> Params:
-        """Run the remaining steps from a checkpoint, and return the model."""
-        if not state.binned:
-            state = replaced(await self._compute_bins(state), binned=True)
-            await self.me.save(state)
-
+        """Run the remaining rounds from a checkpoint after the setup, and return the model."""
         run_round = self._run_round
         if self.protocol.propose_trees:
             rounds = ProposalRounds(
@@ -918,11 +928,7 @@ class _Server:
         """Return the note that says which Cox model the run fits."""
         if self.learner.loss != "cox":
             return {}
-        if self.protocol.apart:
-            return {"Cox loss": "stratified by party: a risk set holds one party's rows"}
-        return {
-            "Cox loss": f"risk sets span all parties, with Breslow's ties within each of at most {TIME_BINS} time bins"
-        }
+        return {"Cox loss": "stratified by party: a risk set holds one party's rows"}
 
     async def _compute_bins(self, state: GroveState) -> GroveState:
         """Run the setup; return the state with the bin edges, the base score and the fixed-point units."""
@@ -961,7 +967,7 @@ class _Server:
             ConfigError: the codebook lacks a range.
         """
         model = self.learner.trees(state.params)
-        if self.learner.numbers:
+        if self.learner.loss == "squared_error":
             centre, _ = ranges.get_target_scale()
             model = replace(model, start=np.array([centre]))
 

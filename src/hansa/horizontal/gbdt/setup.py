@@ -7,8 +7,8 @@ With sample weights w and targets y, a client answers each :class:`~hansa.horizo
 of three parts:
 
 1. its number of rows, and of rows with a weight other than 1;
-2. sum w, followed by sum w per class, or by sum w y and sum w |y - centre| for numeric targets. These can have any
-   magnitude, so each is split into *limbs* (:mod:`~hansa.aggregation.statistics.wide_sums`);
+2. sum w, followed by sum w per class, by sum w y and sum w |y - centre| for numeric targets, or by the weighted time
+   at risk and events for survival times. These can have any magnitude, so each is split into *limbs* (:mod:`~hansa.aggregation.statistics.wide_sums`);
 3. for each threshold, the number of rows up to it and, if the task asks for it, their sum w.
 
 A *step* is a fixed-point unit: a power of 2 to whose multiples the clients round, so that their sums are exact.
@@ -27,28 +27,28 @@ import numpy as np
 from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs, sum_to_limbs
 from hansa.core.disclosure import DisclosureError
 from hansa.core.examples import Examples
+from hansa.core.horizon import guess_horizon
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageError, RunError
 from hansa.horizontal.gbdt.pooled_checks import merge_small_bins
 from hansa.horizontal.gbdt.site_checks import SiteChecks
 from hansa.horizontal.gbdt.tasks import BinTask
 from hansa.horizontal.gbdt.value_grid import INDICATOR_THRESHOLDS, ValueGrid, make_first_thresholds
+from hansa.learners import survival
 from hansa.learners.boosting.binning import Bins, iterate_blocks
 from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import PRECISION
 from hansa.learners.boosting.losses import LOSSES, compute_log_mean
 
-TIME_BINS: Final = 256
-"""The number of bins of survival times. Times in one bin count as tied."""
-SETUP_KEYS: Final = ("setup/scalars", "setup/times", "setup/bin rows")
+SETUP_KEYS: Final = ("setup/scalars", "setup/bin rows")
+_TIME_BINS: Final = 20
+"""The number of bins of the times of follow-up, from which a horizon is guessed if the plan states none."""
 _MAX_FLOAT: Final = float(np.finfo(np.float64).max)
 _SUM_BITS: Final = 40
 """The fixed-point size of a sum over all rows at the start of training; it may grow to 52 bits."""
 _MAX_ROUNDS: Final = 40
 """Ends a search that inconsistent counts would prolong."""
-_SEARCHES_TARGET: Final = ("absolute_error", "cox")
-"""The losses that need quantiles of the target too, which is then searched as one more column after the features."""
 _WIDE_TABLE: Final = 32
 """From this many features on, it pays to spend a round on finding the indicators."""
 _COLUMN_GROUPS: Final = 8
@@ -72,29 +72,27 @@ class Setup:
         hessian_step: the fixed-point unit of the Hessians.
         weight: the total weight of all rows.
         spread: the mean absolute deviation of numeric targets, or 1.
-        times: with the Cox loss, the upper edge of each time bin.
         bin_rows: the pooled number of rows per feature and bin, shape (columns, bins).
     """
 
     hessian_step: float
     weight: float
     spread: float
-    times: Tensor
     bin_rows: Tensor
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the entries that store it in the server's checkpoint."""
         scalars = Tensor(np.array([self.hessian_step, self.weight, self.spread]))
-        return dict(zip(SETUP_KEYS, (scalars, self.times, self.bin_rows), strict=True))
+        return dict(zip(SETUP_KEYS, (scalars, self.bin_rows), strict=True))
 
     @staticmethod
     def from_tensors(tensors: Mapping[str, Tensor]) -> Setup | None:
         """Invert :meth:`to_tensors`; return None if the entries are absent."""
         if SETUP_KEYS[0] not in tensors:
             return None
-        scalars, times, bin_rows = (tensors[key] for key in SETUP_KEYS)
+        scalars, bin_rows = (tensors[key] for key in SETUP_KEYS)
         hessian_step, weight, spread = scalars.array.tolist()
-        return Setup(hessian_step, weight, spread, times, bin_rows)
+        return Setup(hessian_step, weight, spread, bin_rows)
 
 
 class SortedColumn(NamedTuple):
@@ -129,6 +127,18 @@ class SortedColumn(NamedTuple):
         return np.stack([ranks, self.cumulative_weights[ranks]], axis=1)
 
 
+def _searches_target(learner: BoostedTrees) -> bool:
+    """Return whether the setup needs quantiles of the target, which is then searched as a column after the features."""
+    return learner.loss == "absolute_error" or learner.guesses_horizon
+
+
+def _list_survival_terms(learner: BoostedTrees, y: Array, n_outputs: int) -> Array:
+    """Return each row's time at risk and its events. Until a horizon is guessed, all follow-up counts, in its own unit."""
+    if learner.guesses_horizon:
+        return np.column_stack([np.abs(y), y > 0])
+    return survival.count_events_and_time(survival.read_follow_up(y, n_outputs), n_outputs)
+
+
 def count_for_binning(
     learner: BoostedTrees,
     data: Examples,
@@ -149,14 +159,16 @@ def count_for_binning(
     y = learner.targets(task.outputs, data)
     weights = get_weights(data)
 
-    if learner.numbers:
+    if learner.loss == "survival":
+        target_sums = [sum_to_limbs(weights * terms) for terms in _list_survival_terms(learner, y, task.outputs).T]
+    elif learner.numbers:
         # The server chooses the centre, and could find each exact target where the sum of the deviations bends.
         target_sums = [sum_to_limbs(weights * values) for values in (y, np.abs(coarsen(y) - task.centre))]
     else:
         target_sums = [sum_to_limbs(weights, y, max(task.outputs, 2))]
 
     table, _ = data.base
-    n_columns = table.shape[1] + (learner.loss in _SEARCHES_TARGET)
+    n_columns = table.shape[1] + _searches_target(learner)
     if n_columns != len(task.ends.array):
         raise MessageError(f"a search in {len(task.ends.array)} columns, and this party has {n_columns}")
 
@@ -174,7 +186,7 @@ def count_for_binning(
 
     def read_column(index: int) -> Array:
         if index == table.shape[1]:
-            return np.abs(y) if learner.loss == "cox" else y  # a censored time is negative
+            return np.abs(y) if learner.guesses_horizon else y  # a censored time is negative
         return read_group(index // width)[index % width]
 
     integer_weights = np.rint(weights / task.weight_step) if task.weight_step else None
@@ -235,12 +247,13 @@ class BinSearch:
         # The next thresholds and the grid of each feature, and then of the target if the loss needs its quantiles.
         first = INDICATOR_THRESHOLDS if self._columns >= _WIDE_TABLE else make_first_thresholds()
         self._thresholds = [first] * self._columns
-        if learner.loss in _SEARCHES_TARGET:
+        if _searches_target(learner):
             self._thresholds.append(make_first_thresholds())
         self._grids: dict[int, ValueGrid] = {}
 
-        # These are the latest pooled sums. ``_target_sums`` is the weight of each class, or (sum w y, sum w |y - centre|).
-        self._target_sums: Array = np.zeros(2 if learner.numbers else max(len(model.start), 2))
+        # These are the latest pooled sums. The module's docstring says what ``_target_sums`` holds.
+        n_target_sums = 2 + learner.competing_event if learner.numbers else max(len(model.start), 2)
+        self._target_sums: Array = np.zeros(n_target_sums)
         self._rows = 0.0
         self._weight = 0.0
 
@@ -282,7 +295,7 @@ class BinSearch:
 
     @property
     def _target_grid(self) -> ValueGrid:
-        """The grid of the target, which exists only with a loss in ``_SEARCHES_TARGET``."""
+        """The grid of the target, which exists only if the search includes it."""
         return self._grids[self._columns]
 
     @property
@@ -327,7 +340,7 @@ class BinSearch:
         if not self._weight > 0:
             raise RunError("the parties have no rows to train on")
 
-        if self._learner.numbers:
+        if self._learner.numbers and not self._learner.has_survival_times:
             self._centre = float(self._target_sums[0] / self._weight)
 
     def _refine_grids(self, counts: Array) -> None:
@@ -352,8 +365,8 @@ class BinSearch:
             else make_first_thresholds()
             for column in range(self._columns)
         ]
-        if self._learner.loss == "cox":
-            self._thresholds.append(self._target_grid.propose_thresholds(TIME_BINS))
+        if self._learner.guesses_horizon:
+            self._thresholds.append(self._target_grid.propose_thresholds(_TIME_BINS))
         elif self._learner.loss == "absolute_error":
             tolerance = self._mean_deviation * _MEDIAN_TOLERANCE if self._rounds > 1 else 0.0
             self._thresholds.append(self._target_grid.propose_median_thresholds(tolerance))
@@ -373,21 +386,24 @@ class BinSearch:
         count = self._model.bins.count
         edges = [self._choose_edges(self._grids[column], self._value_bins, min_rows) for column in range(self._columns)]
         bin_rows = self._count_bin_rows(edges)
-        start, gradient_step, hessian_step = self._choose_start_and_steps()
-
-        times = np.zeros(0)
-        if self._learner.loss == "cox":
-            times = np.append(self._choose_edges(self._target_grid, TIME_BINS, min_rows), _MAX_FLOAT)
+        horizon = self._guess_horizon() if self._learner.guesses_horizon else self._model.horizon
+        start, gradient_step, hessian_step = self._choose_start_and_steps(horizon)
 
         spread = self._mean_deviation if self._learner.numbers else 0.0
         setup = Setup(
             hessian_step=hessian_step,
             weight=self._weight,
             spread=spread or 1.0,
-            times=Tensor(times),
             bin_rows=Tensor(bin_rows),
         )
-        return replace(self._model, bins=Bins(count, tuple(edges)), start=start), gradient_step, setup
+        model = replace(self._model, bins=Bins(count, tuple(edges)), start=start, horizon=horizon)
+        return model, gradient_step, setup
+
+    def _guess_horizon(self) -> float:
+        """Return a horizon that the pooled times of follow-up support."""
+        grid = self._target_grid
+        shortest_times = np.nextafter(grid.low, np.inf)
+        return guess_horizon(shortest_times, people=grid.masses)
 
     def _choose_edges(self, grid: ValueGrid, bins: int, min_rows: int) -> Array:
         """Return the edges of at most ``bins`` bins of a column, with at least ``min_rows`` rows in each."""
@@ -412,7 +428,7 @@ class BinSearch:
             bin_rows[column, -1] = self._rows - bin_rows[column].sum()
         return bin_rows
 
-    def _choose_start_and_steps(self) -> tuple[Array, float, float]:
+    def _choose_start_and_steps(self, horizon: float) -> tuple[Array, float, float]:
         """Return the base score, and the fixed-point units of the gradients and the Hessians."""
         loss = self._model.loss
         step = _choose_step(self._weight)
@@ -425,6 +441,12 @@ class BinSearch:
             start = compute_log_mean(self._centre)
             step = _choose_step(self._weight * math.exp(start[0]))
             return start, step, step
+
+        if loss == "survival":
+            totals = self._target_sums.copy()
+            if self._learner.guesses_horizon:
+                totals[0] /= horizon
+            return survival.fit_constant_hazards(totals), step, step
 
         if loss == "cox":
             return np.array([0.0]), step, step

@@ -38,7 +38,7 @@ class BinTask(SumTask, frozen=True):
     """One round of the search for bin edges: the request for the row counts up to each threshold, and the target sums.
 
     Args:
-        thresholds: those of all columns, concatenated. With the Cox and absolute-error losses the target comes last.
+        thresholds: those of all columns, concatenated. The target comes last if the loss needs its quantiles.
         ends: the end offset of each column's thresholds.
         outputs: the number of model outputs; 0 for a regression whose loss follows from the targets.
         centre: the value from which the targets' absolute deviations are summed.
@@ -74,8 +74,6 @@ class LeafTask(SumTask, frozen=True, omit_defaults=True):
         grown: the previous round's trees, if the receiver has yet to add them to its cached scores.
         leaves: the tree and node index of each leaf, int32 of shape (leaves, 2).
         step, hessian_step: the fixed-point units of the gradients and the Hessians, powers of 2.
-        hazards: with the Cox loss, the upper edge of each time bin and the pooled sums A and B of
-            :mod:`hansa.learners.boosting.losses`, shape (bins, 3).
     """
 
     tag = "hansa.leaf-task/1"
@@ -87,30 +85,11 @@ class LeafTask(SumTask, frozen=True, omit_defaults=True):
     leaves: Tensor
     step: float
     hessian_step: float = 2.0**-PRECISION
-    hazards: Tensor | None = None
 
     @property
     def units(self) -> Array:
         """The fixed-point units of a histogram's gradient, Hessian and count."""
         return np.array([self.step, self.hessian_step, 1.0])
-
-
-class RiskTask(SumTask, frozen=True):
-    """The request for the weighted events and the sum of the relative risks in each time bin, for the Cox loss.
-
-    Args:
-        number, grown: as in :class:`LeafTask`.
-        times: the upper edge of each time bin; the last is the largest float64.
-    """
-
-    tag = "hansa.risk-task/1"
-    discloses = (
-        "the trees, and the edges of the bins of survival times, whose pooled cumulative hazard follows with the leaves"
-    )
-
-    number: int
-    grown: Params
-    times: Tensor
 
 
 class MedianTask(SumTask, frozen=True):

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
-from typing import ClassVar, Final, final
+from typing import ClassVar, Final, final, get_args
 
 import numpy as np
 
@@ -14,6 +14,7 @@ from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Capabilities, LearnerFacts
 from hansa.core.examples import Examples
+from hansa.core.horizon import Horizon
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.params import Params
 from hansa.core.rng import Key, permutations
@@ -22,12 +23,13 @@ from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
 from hansa.learners import metrics as measures
+from hansa.learners import survival
 from hansa.learners.boosting.binning import Bins
 from hansa.learners.boosting.concordance import c_index
-from hansa.learners.boosting.encoding import INFERRED_LOSS, decode_trees, encode_trees
+from hansa.learners.boosting.encoding import HORIZON, INFERRED_LOSS, decode_trees, encode_trees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quantize, refit_medians
-from hansa.learners.boosting.losses import LOSS_NAMES, LOSSES, LossName, check_numeric_targets, get_max_step
+from hansa.learners.boosting.losses import LOSSES, HorizontalLossName, check_numeric_targets, get_max_step
 from hansa.learners.boosting.packed_trees import PackedTrees, ScoreCache
 from hansa.learners.training.loss_checks import are_regression_targets, infer_class_count, warn_of_negative_targets
 
@@ -58,9 +60,10 @@ class BoostedTrees(RecordsSettings):
 
     Args:
         loss: ``"log_loss"`` for classes numbered from 0, ``"squared_error"`` or ``"absolute_error"`` for regression,
-            ``"poisson"`` for counts and rates, or ``"cox"`` for survival times, which are negative if censored. Without
-            ``classes``, the default follows the task: it becomes ``"squared_error"`` for numeric targets, ``"poisson"`` if
-            the plan has an ``exposure``, and ``"cox"`` if it has an ``event``.
+            ``"poisson"`` for counts and rates, or ``"survival"`` for the risk by a horizon, from times that are negative if
+            censored. With bagging or cyclic training, ``"cox"`` gives relative hazards instead. Without ``classes``, the
+            default follows the task: it becomes ``"squared_error"`` for numeric targets, ``"poisson"`` if the plan has an
+            ``exposure``, and ``"survival"`` if it has an ``event``.
         classes: the number of classes; None infers it as the largest label in the arrays that ``init`` reads, plus 1.
             With three or more classes, each round grows a tree per class.
         learning_rate: the shrinkage applied to each tree.
@@ -74,15 +77,18 @@ class BoostedTrees(RecordsSettings):
         subsample: the fraction of each party's rows that is sampled for a tree.
         colsample_bynode: the fraction of the features that is sampled for a split.
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
-            ``accuracy``, for ``mse`` and ``mae`` in regression, or for ``c_index`` with ``cox``.
+            ``accuracy``, for ``mse`` and ``mae`` in regression, or for ``c_index`` with survival times.
         adaptive_bins: whether a feature's values get only as many bins as the square root of the number of rows, but at
             least 16, within ``max_bins``. It has no effect under differential privacy, where that number is unknown.
         non_negative: whether a regression predicts 0 in place of a negative value. A plan's ``[preparation]`` can set it.
+        horizon: with the survival loss, the time by which the model predicts the risk; None for a round time up to which
+            15% of the people are followed. A plan takes it from ``[preparation]``.
+        competing_event: whether the targets also have a competing event. A plan with ``competing_value`` sets it.
     """
 
     reads_float64: ClassVar[bool] = True
 
-    loss: LossName = "log_loss"
+    loss: HorizontalLossName = "log_loss"
     classes: int | None = None
     learning_rate: float = 0.1
     max_depth: int = 6
@@ -97,10 +103,12 @@ class BoostedTrees(RecordsSettings):
     metrics: tuple[measures.MetricSpec, ...] | None = None
     adaptive_bins: bool = field(default=False, kw_only=True)
     non_negative: bool = field(default=False, kw_only=True, repr=False)
+    horizon: float | None = field(default=None, kw_only=True, repr=False)
+    competing_event: bool = field(default=False, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        validation.choice("BoostedTrees.loss", self.loss, LOSS_NAMES)
+        validation.choice("BoostedTrees.loss", self.loss, get_args(HorizontalLossName))
         validation.positive("BoostedTrees.learning_rate", self.learning_rate)
         for name in ("max_depth", "min_samples_leaf", "num_parallel_tree"):
             validation.count(f"BoostedTrees.{name}", getattr(self, name))
@@ -114,6 +122,8 @@ class BoostedTrees(RecordsSettings):
         for name in ("max_leaves", "classes"):
             if getattr(self, name) is not None:
                 validation.count(f"BoostedTrees.{name}", getattr(self, name), least=2)
+
+        survival.check_settings("BoostedTrees", self.loss, self.horizon, self.competing_event)
 
         if not 3 <= self.max_bins <= 256:
             raise ConfigError(f"BoostedTrees.max_bins must be between 3 and 256, not {self.max_bins}")
@@ -150,8 +160,33 @@ class BoostedTrees(RecordsSettings):
         return not self.numbers and self.classes is None
 
     def for_model(self, params: Params) -> BoostedTrees:
-        """Return the learner with the loss that a model's targets chose."""
-        return replace(self, loss=INFERRED_LOSS) if self.infers_loss and INFERRED_LOSS in params.layout.names else self
+        """Return the learner with the loss or the horizon that a model's targets chose."""
+        if self.infers_loss and INFERRED_LOSS in params.layout.names:
+            return replace(self, loss=INFERRED_LOSS)
+        if self.loss == "survival" and HORIZON not in params.layout.names:
+            return replace(self, loss="cox", horizon=None, competing_event=False)
+        if self.horizon is None and HORIZON in params.layout.names and params[HORIZON].item():
+            return replace(self, loss="survival", horizon=params[HORIZON].item())
+        return self
+
+    @property
+    def has_survival_times(self) -> bool:
+        """Whether the targets are times, which are negative if censored."""
+        return self.loss in ("survival", "cox")
+
+    @property
+    def guesses_horizon(self) -> bool:
+        """Whether the training must choose the horizon."""
+        return self.loss == "survival" and self.horizon is None
+
+    def get_horizon(self, params: Params) -> Horizon | None:
+        """Return the horizon by which a model predicts a risk; None if it predicts something else."""
+        horizon = self.for_model(params).horizon
+        return None if horizon is None else Horizon(horizon, self.competing_event)
+
+    def predict_reference(self, params: Params) -> float:
+        """Return the risk of the person whose relative hazard is 1, which is that of the base score."""
+        return survival.compute_risks(params["start"][None]).item()
 
     @property
     def limits(self) -> Limits:
@@ -178,7 +213,7 @@ class BoostedTrees(RecordsSettings):
 
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
-        data_options = ("weight", "missing", "event") if self.loss == "cox" else ("weight", "missing")
+        data_options = ("weight", "missing", "event") if self.has_survival_times else ("weight", "missing")
         return Capabilities(data_options=data_options)
 
     def facts(self) -> LearnerFacts:
@@ -200,6 +235,10 @@ class BoostedTrees(RecordsSettings):
 
         # The edges are placeholders, which the protocol replaces once it has computed the bins.
         bins = Bins(self.max_bins, (np.zeros(self.max_bins - 2),) * example.shape[0])
+
+        if self.loss == "survival":
+            start = survival.make_first_outputs(self.competing_event)
+            return encode_trees(Trees(self.loss, bins, start, (), horizon=self.horizon or 0.0))
 
         classes = self.classes or 0
         if self.infers_loss:
@@ -238,12 +277,15 @@ class BoostedTrees(RecordsSettings):
 
         loss = LOSSES[trees.loss]
         scores = trees.bound(_SCORES.score(packed, trees.start, trees.bins, data))
+        measured_y = survival.censor_at_horizon(y, len(trees.start)) if trees.loss == "survival" else y
         if data.weights is None:
-            metrics = measures.measure(self._resolve_metrics(), y, loss.inverse_link(scores), numbers=self.numbers)
+            metrics = measures.measure(
+                self._resolve_metrics(), measured_y, loss.inverse_link(scores), numbers=self.numbers
+            )
         elif weights.any():
             self.check_weights()
             weighted = measures.bind_weights(self._resolve_metrics(), weights)
-            metrics = measures.measure(weighted, y, loss.inverse_link(scores))
+            metrics = measures.measure(weighted, measured_y, loss.inverse_link(scores))
         else:
             return dict.fromkeys(("loss", *self._resolve_metrics()), float("nan"))
 
@@ -251,7 +293,7 @@ class BoostedTrees(RecordsSettings):
         return {"loss": float(mean_loss), **metrics}
 
     def predict(self, params: Params, x: Array) -> Array:
-        """Return the probability of class 1, shape (n,), the probability of each class, or the regression values."""
+        """Return the probability of class 1 or of the event, shape (n,), that of each class, or the regression values."""
         return self.trees(params).predict(x)
 
     def predict_evaluated(self, params: Params, data: Examples) -> Array:
@@ -330,6 +372,8 @@ class BoostedTrees(RecordsSettings):
         if y.ndim != 1 or not np.isfinite(y).all():
             raise DataError(f"boosting needs one finite target for each row, not an array of shape {y.shape}")
 
+        if self.loss == "survival":
+            return y.astype(np.float64) / (self.horizon or 1.0)
         if self.non_negative and self.loss != "cox":
             warn_of_negative_targets(y)
         if self.numbers:
@@ -347,10 +391,11 @@ class BoostedTrees(RecordsSettings):
 
     def _resolve_metrics(self) -> dict[str, measures.Metric]:
         """Return the configured metrics, or the default ones."""
-        defaults = {"log_loss": ("accuracy",), "cox": ("c_index",)}.get(self.loss, ("mse", "mae"))
-        specs = defaults if self.metrics is None else self.metrics
-        if self.loss == "cox" and specs == measures.AUTO_METRICS:
-            specs = defaults
+        specs = self.metrics
+        if self.has_survival_times and specs in (None, measures.AUTO_METRICS):
+            specs = ("c_index",)
+        elif specs is None:
+            specs = ("mse", "mae") if self.numbers else ("accuracy",)
         return measures.resolved("BoostedTrees.metrics", specs, numbers=self.numbers)
 
 

@@ -18,14 +18,17 @@ from hansa.errors import ConfigError
 from hansa.learners.boosting.binning import Bins
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree
-from hansa.learners.boosting.losses import LossName
+from hansa.learners.boosting.losses import HorizontalLossName
 from hansa.learners.boosting.packed_trees import PackedTrees
+from hansa.learners.survival import OUTPUTS_PER_CAUSE
 
 _INVALID_PARAMS: Final = "these parameters do not encode a model of boosted trees"
 _TENSOR_NAMES: Final = ("edges", "start", "ends", "column", "child", "value", "gain", "left")
 """The tensors of every encoded ensemble, in order; see :func:`encode_trees`."""
 INFERRED_LOSS: Final = "squared_error"
 """The loss for numeric targets if the learner names none. An empty tensor of this name marks such a model."""
+HORIZON: Final = "horizon"
+"""The tensor that marks a model with the survival loss, and holds its horizon."""
 
 
 def encode_trees(trees: Trees, *, has_edges: bool = True) -> Params:
@@ -68,6 +71,8 @@ def encode_trees(trees: Trees, *, has_edges: bool = True) -> Params:
         tensors["cover"] = np.concatenate([np.zeros((0, 2)), *covers])
     if trees.is_loss_inferred:
         tensors[INFERRED_LOSS] = np.zeros(0)
+    if trees.loss == "survival":
+        tensors[HORIZON] = np.array([trees.horizon])
 
     return Params.of(tensors, dtype="float64")
 
@@ -75,10 +80,12 @@ def encode_trees(trees: Trees, *, has_edges: bool = True) -> Params:
 def append_trees(params: Params, model: Trees, trees: Sequence[Tree]) -> Params:
     """Return the encoded ensemble ``params``, which decodes to ``model``, with more trees."""
     added = encode_trees(replace(model, trees=trees), has_edges=False)
-    per_tree_names = [name for name in params.layout.names if name not in ("edges", "start")]
-    tensors = {name: np.concatenate([params[name], added[name]]) for name in per_tree_names}
+    tensors = {
+        name: params[name] if name in ("edges", "start", HORIZON) else np.concatenate([params[name], added[name]])
+        for name in params.layout.names
+    }
     tensors["ends"][len(model.trees) :] += len(params["column"])  # the new nodes follow the existing ones
-    return Params.of({"edges": params["edges"], "start": params["start"], **tensors}, dtype="float64")
+    return Params.of(tensors, dtype="float64")
 
 
 def encode_without_covers(model: Trees, trees: Sequence[Tree], *, has_edges: bool = True) -> Params:
@@ -114,7 +121,7 @@ def _concatenate(parts: Sequence[Array]) -> Array:
     return np.concatenate([np.zeros(0), *parts])
 
 
-def decode_trees(params: Params, loss: LossName, *, bins: int = 2) -> Trees:
+def decode_trees(params: Params, loss: HorizontalLossName, *, bins: int = 2) -> Trees:
     """Decode the result of :func:`encode_trees`; ``bins`` is the number of bins per feature if that has no edges.
 
     Raises:
@@ -131,10 +138,15 @@ def decode_trees(params: Params, loss: LossName, *, bins: int = 2) -> Trees:
     if not trees.is_well_formed(len(edges)):
         raise ConfigError(_INVALID_PARAMS)
 
+    if HORIZON in params.layout.names:
+        return Trees("survival", binning, start, trees, horizon=params[HORIZON].item())
+
     is_loss_inferred = INFERRED_LOSS in params.layout.names
     loss_name: str
     if is_loss_inferred:
         loss_name = INFERRED_LOSS
+    elif loss == "survival":  # without a horizon, the model predicts relative hazards
+        loss_name = "cox"
     elif loss != "log_loss":
         loss_name = loss
     elif len(start) == 1:
@@ -147,7 +159,8 @@ def decode_trees(params: Params, loss: LossName, *, bins: int = 2) -> Trees:
 
 def _has_valid_layout(layout: Layout, bins: int) -> bool:
     """Return whether a layout has the names and shapes that :func:`encode_trees` writes."""
-    if layout.names not in (_TENSOR_NAMES, (*_TENSOR_NAMES, "cover"), (*_TENSOR_NAMES, "cover", INFERRED_LOSS)):
+    further_names = ((), ("cover",), ("cover", INFERRED_LOSS), ("cover", HORIZON))
+    if layout.names not in [(*_TENSOR_NAMES, *names) for names in further_names]:
         return False
 
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
@@ -165,5 +178,6 @@ def _has_valid_layout(layout: Layout, bins: int) -> bool:
         bool(columns and outputs)
         and shapes["child"] == shapes["value"] == shapes["gain"] == (nodes,)
         and shapes.get("cover", (nodes, 2)) == (nodes, 2)
+        and (HORIZON not in shapes or (shapes[HORIZON] == (1,) and outputs % OUTPUTS_PER_CAUSE == 0))
         and bytes_per_node == math.ceil(bins / 8)
     )

@@ -53,6 +53,7 @@ class Trees:
         history: the mean validation loss after each round; empty if no rows were held out.
         is_loss_inferred: whether the targets chose the squared error, so that the model itself must record it.
         non_negative: whether a regression predicts 0 in place of a negative value.
+        horizon: with the survival loss, the time by which it predicts the risk; 0 until a training has chosen it.
     """
 
     loss: str
@@ -62,6 +63,7 @@ class Trees:
     history: Sequence[float] = field(default=())
     is_loss_inferred: bool = field(default=False, kw_only=True)
     non_negative: bool = field(default=False, kw_only=True)
+    horizon: float = field(default=0.0, kw_only=True)
 
     def scores(self, x: Array) -> Array:
         """Return the raw scores of rows, shape (rows, outputs)."""

@@ -21,7 +21,7 @@ from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree
 from hansa.learners.boosting.leaf_shrinkage import fit_leaves, sum_by_node
-from hansa.learners.boosting.losses import LOSSES
+from hansa.learners.boosting.losses import LOSSES, fit_survival_start
 from hansa.learners.boosting.pruning import estimate_dispersion, prune_weak_splits
 
 
@@ -56,10 +56,8 @@ def boost_locally(
     codes = bins.codes(train.x)
 
     classes = 0 if learner.form.numbers else max(outputs, 2)
-    start = _fit_base_score(template.loss, classes, y, weights / weights.mean())
-    model = Trees(
-        template.loss, bins, start, (), is_loss_inferred=template.is_loss_inferred, non_negative=template.non_negative
-    )
+    start = _fit_base_score(template, classes, y, weights / weights.mean())
+    model = replace(template, bins=bins, start=start, trees=())
     scores = np.tile(start, (len(train), 1))
 
     for round in count(1):
@@ -126,8 +124,12 @@ def _remove_noise(
     return refitted
 
 
-def _fit_base_score(loss: str, classes: int, y: Array, weights: Array) -> Array:
+def _fit_base_score(template: Trees, classes: int, y: Array, weights: Array) -> Array:
     """Return the best constant score, which also covers the classes that ``y`` lacks."""
+    if template.loss == "survival":
+        return fit_survival_start(y, weights, len(template.start))
+
+    loss = LOSSES[template.loss]
     if classes:
-        return LOSSES[loss].start(np.arange(classes), np.bincount(y, weights, classes))
-    return LOSSES[loss].start(y, weights)
+        return loss.start(np.arange(classes), np.bincount(y, weights, classes))
+    return loss.start(y, weights)

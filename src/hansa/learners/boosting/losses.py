@@ -10,6 +10,9 @@ loss                g                       h                          predictio
 ``cox``             exp(f) A - [event]      exp(f) A - w exp(2 f) B    hazard ratio
 ==================  ======================  =========================  =============
 
+The loss ``survival`` has several outputs, and :mod:`hansa.learners.survival` describes it. Its targets are in units of
+the horizon. The Cox loss couples the rows, so it serves only where one party holds all their times.
+
 With ``absolute_error``, each leaf is refitted to the median of its residuals [1]. With ``poisson``, the Hessian is
 inflated and a leaf's step is at most 0.7, as with XGBoost's ``max_delta_step``. ``cox`` is the partial likelihood with
 Breslow's ties [2]: the target is the time of the event, negated if censored. With d_t events at time t and R_t the sum
@@ -31,9 +34,12 @@ import numpy as np
 
 from hansa.core.tensor import Array, softmax
 from hansa.errors import DataError
+from hansa.learners import survival
 
 LossName: TypeAlias = Literal["log_loss", "squared_error", "absolute_error", "poisson", "cox"]
 LOSS_NAMES: Final[tuple[LossName, ...]] = get_args(LossName)
+HorizontalLossName: TypeAlias = Literal[LossName, "survival"]
+"""Vertical boosting has one output for a survival time, and so lacks the survival loss."""
 POISSON_MAX_STEP: Final = 0.7
 MAX_EXPONENT: Final = 150.0
 """Bounds a score before exponentiation, so that squares and sums stay finite."""
@@ -125,7 +131,7 @@ def compute_median(values: Array, weights: Array) -> float:
     return float(values[order[np.searchsorted(cumulative, half)]])
 
 
-def compute_risk_terms(scores: Array, y: Array, weights: Array) -> Array:
+def _compute_risk_terms(scores: Array, y: Array, weights: Array) -> Array:
     """Return each row's term of d_t and of R_t in the Cox loss, shape (rows, 2)."""
     return np.stack([weights * (y > 0), weights * _exp(scores)], axis=1)
 
@@ -137,8 +143,8 @@ def _sum_at_risk(sums: Array) -> Array:
     return at_risk
 
 
-def accumulate_hazards(sums: Array) -> Array:
-    """Return A and B of the Cox loss, shape (times, 2), from the sums of :func:`compute_risk_terms` at each time."""
+def _accumulate_hazards(sums: Array) -> Array:
+    """Return A and B of the Cox loss, shape (times, 2), from the sums of :func:`_compute_risk_terms` at each time."""
     events = sums[:, 0]
     at_risk = _sum_at_risk(sums)
     at_risk = np.where(at_risk > 0, at_risk, np.inf)
@@ -146,25 +152,21 @@ def accumulate_hazards(sums: Array) -> Array:
     return np.stack([hazard, hazard / at_risk], axis=1).cumsum(axis=0)
 
 
-def compute_cox_grad_hess(scores: Array, y: Array, weights: Array, hazards: Array) -> tuple[Array, Array]:
-    """Return the gradient and Hessian of the Cox loss, given A and B at each row's time, shape (rows, 2)."""
-    risk = _exp(scores)
-    a, b = hazards.T
-    gradient = risk * a - (y > 0)
-    hessian = np.maximum(risk * (a - weights * risk * b), 0.0)
-    return gradient[:, None], hessian[:, None]
-
-
 def _sum_by_time(scores: Array, y: Array, weights: Array) -> tuple[Array, Array]:
-    """Return the rank of each row's time, and the sums of :func:`compute_risk_terms` at each distinct time."""
+    """Return the rank of each row's time, and the sums of :func:`_compute_risk_terms` at each distinct time."""
     _, ranks = np.unique(np.abs(y), return_inverse=True)
-    sums = [np.bincount(ranks, terms) for terms in compute_risk_terms(scores, y, weights).T]
+    sums = [np.bincount(ranks, terms) for terms in _compute_risk_terms(scores, y, weights).T]
     return ranks, np.stack(sums, axis=1)
 
 
 def _cox_grad_hess(scores: Array, y: Array, weights: Array) -> tuple[Array, Array]:
     ranks, sums = _sum_by_time(scores, y, weights)
-    return compute_cox_grad_hess(scores, y, weights, accumulate_hazards(sums)[ranks])
+    a, b = _accumulate_hazards(sums)[ranks].T
+
+    risk = _exp(scores)
+    gradient = risk * a - (y > 0)
+    hessian = np.maximum(risk * (a - weights * risk * b), 0.0)
+    return gradient[:, None], hessian[:, None]
 
 
 def _cox_loss(scores: Array, y: Array, weights: Array) -> Array:
@@ -172,6 +174,12 @@ def _cox_loss(scores: Array, y: Array, weights: Array) -> Array:
     ranks, sums = _sum_by_time(scores, y, relative_weights)
     at_risk = np.maximum(_sum_at_risk(sums), np.finfo(float).tiny)
     return np.where(y > 0, np.log(at_risk[ranks]) - scores[:, 0], 0.0)
+
+
+def fit_survival_start(y: Array, weights: Array, n_outputs: int = survival.OUTPUTS_PER_CAUSE) -> Array:
+    """Return the base score of the survival loss."""
+    totals = weights @ survival.count_events_and_time(survival.read_follow_up(y, n_outputs), n_outputs)
+    return survival.fit_constant_hazards(totals)
 
 
 LOSSES: Final[Mapping[str, Loss]] = {
@@ -211,18 +219,24 @@ LOSSES: Final[Mapping[str, Loss]] = {
         pointwise=_cox_loss,
         inverse_link=_exp,
     ),
+    "survival": Loss(
+        start=fit_survival_start,
+        gradient_hessian=lambda scores, y, _: survival.compute_terms(scores, y)[1:],
+        pointwise=lambda scores, y, _: survival.compute_terms(scores, y).losses,
+        inverse_link=survival.compute_risks,
+    ),
 }
 """The losses by name; ``log_loss`` resolves to ``logistic`` or ``softmax``."""
-LOG_LIKELIHOODS: Final = ("logistic", "softmax", "poisson", "cox")
+LOG_LIKELIHOODS: Final = ("logistic", "softmax", "poisson", "cox", "survival")
 """The losses that are negative log-likelihoods, up to a constant."""
 
 
 def get_max_step(name: str) -> float:
     """Return the largest magnitude of a leaf value, before shrinkage, for a loss."""
-    return POISSON_MAX_STEP if name == "poisson" else np.inf
+    return POISSON_MAX_STEP if name in ("poisson", "survival") else np.inf
 
 
-def check_numeric_targets(name: LossName, y: Array) -> Array:
+def check_numeric_targets(name: HorizontalLossName, y: Array) -> Array:
     """Return the targets of a regression or survival loss as float64.
 
     Raises:

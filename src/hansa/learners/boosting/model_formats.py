@@ -80,6 +80,8 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
     Raises:
         ConfigError: float32, to which XGBoost rounds its inputs, cannot resolve the splits on some features.
     """
+    _require_known_link(trees, "XGBoost")
+
     unresolved = _find_unresolved_columns(trees, recipe or {})
     if unresolved:
         listed = ", ".join(repr(names[column]) if names else str(column) for column in unresolved)
@@ -114,6 +116,11 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
         "objective": _encode_xgboost_objective(trees.loss, outputs),
     }
     return json.dumps({"learner": learner, "version": [2, 1, 0]}, separators=(",", ":")).encode()
+
+
+def _require_known_link(trees: Trees, library: str) -> None:
+    if trees.loss == "survival":
+        raise ConfigError(f"{library}'s format cannot express a risk by a horizon; export an .onnx file")
 
 
 def _warn_of_lost_bound(trees: Trees, library: str) -> None:
@@ -303,6 +310,7 @@ def lightgbm_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names:
         trees, recipe, names: as in :func:`xgboost_model`. LightGBM allows no space, comma, colon, bracket or quote in a
             feature name; each becomes ``_``.
     """
+    _require_known_link(trees, "LightGBM")
     _warn_of_lost_bound(trees, "LightGBM")
 
     outputs = len(trees.start)

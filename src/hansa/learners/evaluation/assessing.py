@@ -35,7 +35,7 @@ from hansa.learners.evaluation.intervals import (
 from hansa.learners.evaluation.label_means import average_labels
 from hansa.learners.evaluation.risk_figures import measure_risks
 from hansa.learners.evaluation.score_grid import list_tasks
-from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
+from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, read_outcomes, sum_scores
 from hansa.learners.evaluation.within_sites import WithinSums, assess_within_sites
 from hansa.learners.metrics import r2, rmse
 
@@ -50,7 +50,8 @@ def assess_scores(
 ) -> Assessment:
     """Return :func:`assess` of some examples that are all on this machine, whose ranking metrics are therefore exact."""
     totals = sum_scores(layout, examples.y, scores, examples.weights, examples.persons)
-    ranks = count_ranks(layout.classes, examples.y, scores, examples.weights)
+    target, weights = read_outcomes(layout, examples)
+    ranks = count_ranks(layout.classes, target, scores, weights)
     return assess(totals, source, min_rows=min_rows, ranks=ranks)
 
 
@@ -72,6 +73,7 @@ def assess(
         source=source,
         headline="roc_auc" if totals.layout.classes else "r2",
         min_rows=min_rows if min_rows > 1 else 0,
+        horizon=totals.layout.horizon,
     )
     if not all(map(_is_consistent, totals.split())):
         return replace(result, caveats=["the sums of the scores are not finite, or contradict each other"])
@@ -89,11 +91,32 @@ def assess(
         return average_labels(result, by_label)
 
     result = _assess_classifier(totals, result, ranks) if totals.layout.classes else _assess_regression(totals, result)
+    if totals.layout.horizon is not None:
+        result = _add_survival_figures(totals, result)
 
     within = WithinSums(*totals.within_sums.tolist())
     if result.headline in result.metrics and within.can_report(max(min_sites, 2), result.min_rows):
         result = replace(result, within_sites=assess_within_sites(within, is_auc=bool(totals.layout.classes)))
     return result
+
+
+def _add_survival_figures(totals: ScoreTotals, result: Assessment) -> Assessment:
+    """Return the result with the C-index, and with what it lacks because some follow-up is too short."""
+    unfollowed = round(totals.unfollowed.item())
+    if unfollowed >= totals.people:
+        reason = "nobody is followed up to the horizon, so these rows cannot test a risk by then"
+        result = replace(result, metrics={}, class_shares=[], caveats=[reason])
+    elif unfollowed:
+        reason = "the figures at the horizon leave out the sites at which nobody is followed that long"
+        result = replace(result, caveats=[*result.caveats, reason])
+
+    sums = WithinSums(*totals.concordance_sums.tolist())
+    if not sums.can_report(1, result.min_rows):
+        return result
+
+    margin = sums.find_margin()
+    interval = (max(sums.mean - margin, 0.0), min(sums.mean + margin, 1.0))
+    return replace(result, metrics={**result.metrics, "c_index": sums.mean}, c_index_interval=interval)
 
 
 def _is_consistent(totals: ScoreTotals) -> bool:

@@ -17,7 +17,7 @@ from hansa.errors import ConfigError
 from hansa.learners.evaluation.label_means import average_intervals
 from hansa.learners.evaluation.model_scores import predict_scores
 from hansa.learners.evaluation.paired import MIN_MINORITY
-from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
+from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, read_outcomes, sum_scores
 from hansa.learners.evaluation.within_sites import ScoredRows, WithinSums, make_terms, score_site, subtract_scores
 
 Model: TypeAlias = tuple[Learner, Params]
@@ -38,8 +38,8 @@ def predict_rows(model: Model, shard: Shard, is_held_out: bool) -> tuple[ScoreLa
     scored = predict_scores(*model, examples)
     if scored is None:
         raise ConfigError(
-            "the model gives no finite score for one class or number per row of these data; for survival times or"
-            " several labels, score its predictions yourself"
+            "the model gives no finite score for one class or number per row of these data; for relative hazards without"
+            " a horizon, or several labels, score its predictions yourself"
         )
 
     layout, scores = scored
@@ -64,6 +64,8 @@ def sum_site_scores(model: Model, other: Model | None, shard: Shard, is_held_out
         other_layout, other_examples, other_scores = predict_rows(other, shard.for_other_model, is_held_out)
         if (other_layout.classes, other_layout.outputs) != (layout.classes, layout.outputs):
             raise ConfigError("the two models do not predict the same classes or numbers, so they cannot be compared")
+        if other_layout.horizon != layout.horizon:
+            raise ConfigError("the two models do not predict a risk by the same horizon, so they cannot be compared")
 
         # Each model keeps its own numbering of the classes, on which an AUC does not depend.
         parts = zip(
@@ -94,11 +96,12 @@ def _select_rows(layout: ScoreLayout, examples: Examples, scores: Array) -> Scor
         scores = scores[examples.weights > 0]
     examples = examples.drop_zero_weights()
 
-    weights = np.ones(len(examples)) if examples.weights is None else examples.weights.astype(np.float64)
+    target, weights = read_outcomes(layout, examples)
+    weights = np.ones(len(examples)) if weights is None else weights.astype(np.float64)
     persons = np.arange(len(examples))
     if examples.persons is not None:
         _, persons = np.unique(examples.persons, return_inverse=True)
-    return ScoredRows(layout.classes, examples.y, scores, weights, persons)
+    return ScoredRows(layout.classes, target, scores, weights, persons)
 
 
 def add_difference(assessment: Assessment, totals: ScoreTotals, other_name: str, min_sites: int = 1) -> Assessment:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, Protocol, runtime_checkable
 
 import numpy as np
+from msgspec import structs
 
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.examples import UNKNOWN_LABEL, Examples, LocalData
@@ -21,6 +22,7 @@ from hansa.learners.evaluation.score_totals import (
     make_layout,
     sum_scores,
 )
+from hansa.learners.survival import find_horizon
 from hansa.learners.training.minibatches import join_batches
 
 _TABLE_BATCH_SIZE: Final = 8192
@@ -49,11 +51,12 @@ def predict_scores(learner: object, params: Params, examples: Examples) -> tuple
     """Return a model's layout, and its probabilities of all classes or labels or its predicted numbers, with a row per example.
 
     The result is None if the model has diverged, or if an example's target is not one class or a few numbers, as with
-    token sequences, survival times, and several labels for a learner that does not declare ``label_logits``.
+    token sequences, relative hazards, and several labels for a learner that does not declare ``label_logits``. A risk by a
+    horizon counts as the probability of the second of two classes.
     """
     if isinstance(examples, LocalData) or not len(examples) or not examples.labelled:
         return None
-    if not isinstance(learner, SupportsOutputScale) or predicts_hazards(learner):
+    if not isinstance(learner, SupportsOutputScale) or predicts_hazards(learner, params):
         return None
 
     sample = examples.subset(np.arange(min(len(examples), 2))).x
@@ -71,6 +74,11 @@ def predict_scores(learner: object, params: Params, examples: Examples) -> tuple
     layout = find_layout(scale, np.asarray(learner.predict(params, sample)) if output is None else output, examples)
     if layout is None:
         return None
+
+    horizon = find_horizon(learner, params)
+    if horizon is not None:
+        layout = structs.replace(make_layout(2, is_weighted=True), horizon=horizon)
+        scale = "probabilities"
 
     if output is None:
         is_table = sample.ndim == 2 and sample.dtype.kind == "f"
@@ -99,10 +107,11 @@ def convert_to_probabilities(output: Array, scale: Scale) -> Array:
     return output if scale == "probabilities" else softmax(output)
 
 
-def predicts_hazards(learner: object) -> bool:
-    """Return whether a learner has the Cox loss, so that its outputs are relative hazards."""
+def predicts_hazards(learner: object, params: Params) -> bool:
+    """Return whether a model was trained with the Cox loss, so that its outputs are relative hazards and no risks."""
     facts = get_learner_facts(learner)
-    return facts.loss == "cox" or facts.tree_params.get("objective") in ("cox", "survival:cox")
+    reads_times = facts.loss in ("cox", "survival") or facts.tree_params.get("objective") in ("cox", "survival:cox")
+    return reads_times and find_horizon(learner, params) is None
 
 
 def find_layout(scale: Scale, output: Array, examples: Examples) -> ScoreLayout | None:

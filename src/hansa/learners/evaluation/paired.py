@@ -28,7 +28,7 @@ from hansa.learners.evaluation.exact_ranks import count_ranks
 from hansa.learners.evaluation.intervals import find_t_quantile
 from hansa.learners.evaluation.label_means import average_intervals, average_labels
 from hansa.learners.evaluation.model_scores import predict_scores
-from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
+from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, read_outcomes, sum_scores
 from hansa.learners.evaluation.within_sites import (
     ScoredRows,
     SiteScore,
@@ -90,10 +90,11 @@ def score_pair(learner: object, federated: Params, alone: Params, test: Examples
 
 def pair_scores(layout: ScoreLayout, federated_scores: Array, alone_scores: Array, test: Examples) -> PairedScores:
     """Join two results of :func:`predict_scores` on one site's rows, which must have positive weights."""
+    target, weights = read_outcomes(layout, test)
     return PairedScores(
-        layout=layout,
-        target=test.y,
-        weights=np.ones(len(test)) if test.weights is None else test.weights.astype(np.float64),
+        layout=replace(layout, horizon=None),  # the outcomes at the horizon are a classifier's
+        target=target,
+        weights=np.ones(len(test)) if weights is None else weights.astype(np.float64),
         persons=np.arange(len(test)) if test.persons is None else np.unique(test.persons, return_inverse=True)[1],
         federated=federated_scores,
         alone=alone_scores,

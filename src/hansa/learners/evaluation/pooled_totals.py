@@ -25,6 +25,7 @@ from hansa.learners.evaluation.site_totals import (
     match_weights,
     restore_cells,
 )
+from hansa.learners.evaluation.within_sites import WithinSums
 
 FOLD_TOTALS: Final = "score_totals"
 """The name, among a report's sums, of the totals from which a cross-validation pools its runs."""
@@ -131,6 +132,11 @@ def assess_sum(totals: ScoreTotals, offers: Mapping[str, Offer], n_evaluated: in
         ]
         assessment = average_labels(assessment, by_label)
 
+    # The C-index of too few sites would be their own.
+    if WithinSums(*totals.concordance_sums.tolist()).sites < min(max(min_sites, 2), len(offers)):
+        metrics = {name: value for name, value in assessment.metrics.items() if name != "c_index"}
+        assessment = replace(assessment, metrics=metrics, c_index_interval=None)
+
     caveats = list(assessment.caveats)
     if not assessment.by_label:
         caveats += _warn_of_site_effects(assessment, totals.layout, len(offers))
@@ -232,7 +238,8 @@ def list_fold_totals(pooled: PooledScores) -> list[float]:
         totals = merge_scores(totals, int(histograms.sum()) // _MAX_FOLD_BINS + 1)
 
     # A cross-validation pools only the scores over all sites.
-    cells = list_cells(dataclasses.replace(totals, sums=totals.sums[: totals.layout.n_pooled_sums]))
+    n_sums = replace(totals.layout, horizon=None).n_pooled_sums
+    cells = list_cells(dataclasses.replace(totals, sums=totals.sums[:n_sums]))
     layout_fields = astuple(totals.layout)[:_FOLD_LAYOUT_FIELDS]
     return [float(number) for number in (*layout_fields, *cells, *cells.values())]
 

@@ -85,6 +85,7 @@ class ScoreBands(NamedTuple):
             banded.within_sums[:] = 0
         if is_small_site:
             banded.difference_sums[:] = 0
+            banded.concordance_sums[:] = 0
         if not totals.layout.classes:
             return banded, np.zeros(0)
 

@@ -16,12 +16,20 @@ from typing import Final, final
 import msgspec
 import numpy as np
 
-from hansa.core.examples import UNKNOWN_LABEL
+from hansa.core.examples import UNKNOWN_LABEL, Examples
+from hansa.core.horizon import Horizon
 from hansa.core.study.study import MAX_TARGETS
 from hansa.core.tensor import Array
+from hansa.learners.evaluation.censoring import Cohort, weigh_outcomes
 from hansa.learners.evaluation.intervals import AUC_SUMS, R2_SUMS, sum_auc_design_effect, sum_r2_influences
 from hansa.learners.evaluation.score_grid import MIN_BINS, find_bins, list_tasks
-from hansa.learners.evaluation.within_sites import ScoredRows, WithinSums, make_terms, score_site
+from hansa.learners.evaluation.within_sites import (
+    ScoredRows,
+    WithinSums,
+    make_concordance_terms,
+    make_terms,
+    score_site,
+)
 
 MAX_CLASSES: Final = 1000
 MAX_OUTPUTS: Final = 32
@@ -34,6 +42,7 @@ _BINS_OF_ALL_LABELS: Final = 16384
 _SIZE_CLASSES: Final = 32
 _MOMENTS: Final = 5
 _CORRECTION_SUMS: Final = 2
+_SURVIVAL_SUMS: Final = 1 + len(WithinSums._fields)
 
 
 class ScoreLayout(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -47,6 +56,7 @@ class ScoreLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         has_probabilities: whether the scores are probabilities. Otherwise they are the sigmoid of a margin.
         within_sites: whether the totals have the sums for the score within sites.
         difference: whether they also have those for its difference from a second model's.
+        horizon: that of a survival model, whose totals are a weighted classifier's; see :mod:`.censoring`.
     """
 
     classes: int
@@ -57,6 +67,7 @@ class ScoreLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     has_probabilities: bool = msgspec.field(default_factory=lambda: True)
     within_sites: bool = False
     difference: bool = False
+    horizon: Horizon | None = None
 
     def __post_init__(self) -> None:
         is_regression = self.classes == 0 and 1 <= self.outputs <= MAX_OUTPUTS
@@ -84,6 +95,8 @@ class ScoreLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def n_pooled_sums(self) -> int:
         """The number of the totals' ``sums`` that describe all rows together, whatever their sites."""
+        if self.horizon is not None:
+            return _CORRECTION_SUMS + AUC_SUMS + _SURVIVAL_SUMS
         return _CORRECTION_SUMS + AUC_SUMS if self.classes else _MOMENTS * self.outputs + R2_SUMS
 
     @property
@@ -135,8 +148,8 @@ class ScoreTotals:
         layout: their shape.
         counts: integers: the histograms, the confusion matrix, the people by class and by number of rows, and the rows.
         weighted: the histograms and the matrix with sample weights, if the layout has them.
-        sums: a few numbers of any magnitude: the moments or the correction, what the interval needs, and then any
-            sums for the score within sites and for its difference.
+        sums: a few numbers of any magnitude: the moments or the correction, what the interval needs, what a survival
+            model adds, and then any sums for the score within sites and for its difference.
     """
 
     layout: ScoreLayout
@@ -240,6 +253,18 @@ class ScoreTotals:
         return self.sums[_MOMENTS * self.layout.outputs :][:R2_SUMS]
 
     @property
+    def unfollowed(self) -> Array:
+        """For a survival model, the one number of the people at sites whose follow-up does not reach the horizon."""
+        return self.sums[_CORRECTION_SUMS + AUC_SUMS :][:1]
+
+    @property
+    def concordance_sums(self) -> Array:
+        """The terms of a :class:`~.within_sites.WithinSums` for a survival model's C-index; empty for other models."""
+        if self.layout.horizon is None:
+            return self.sums[:0]
+        return self.sums[_CORRECTION_SUMS + AUC_SUMS + 1 : self.layout.n_pooled_sums]
+
+    @property
     def within_sums(self) -> Array:
         """The terms of a :class:`~.within_sites.WithinSums`; empty if the layout has none."""
         return self.sums[self.layout.n_pooled_sums :][: len(WithinSums._fields)]
@@ -267,16 +292,23 @@ class ScoreTotals:
 
 
 def sum_scores(
-    layout: ScoreLayout, target: Array, scores: Array, weights: Array | None = None, persons: Array | None = None
+    layout: ScoreLayout,
+    target: Array,
+    scores: Array,
+    weights: Array | None = None,
+    persons: Array | None = None,
+    *,
+    whole: Cohort | None = None,
 ) -> ScoreTotals:
     """Return the totals of one site's rows.
 
     Args:
         layout: their shape.
-        target: class indices, a regression's targets, or a column for each label.
+        target: class indices, a regression's targets, survival times, or a column for each label.
         scores: finite probabilities, of all classes, of the second of two or of each label; or predictions in the shape of ``target``.
         weights: the sample weights. A row of weight 0 counts nowhere.
         persons: each row's person; None if each row is one.
+        whole: all of the site's rows, if these are a subgroup with survival times.
     """
     totals = ScoreTotals.zeros(layout)
     weights = np.ones(len(target)) if weights is None else weights.astype(np.float64)
@@ -301,6 +333,13 @@ def sum_scores(
             totals.sites_by_label[label] = part.rows > 0
         return totals
 
+    if layout.horizon is not None:
+        times = Horizon(1.0).write(*layout.horizon.read(target))
+        totals.concordance_sums[:] = make_concordance_terms(times, scores[:, -1], weights, persons)
+
+        target, weights, reaches_horizon = weigh_outcomes(layout.horizon, Cohort(target, weights), whole)
+        totals.unfollowed[:] = 0 if reaches_horizon else totals.people
+
     if layout.classes:
         if scores.shape[1] == 1:
             scores = np.hstack([1 - scores, scores])
@@ -312,6 +351,15 @@ def sum_scores(
         rows = ScoredRows(layout.classes, target, scores, weights, persons)
         totals.within_sums[:] = make_terms(score_site(rows), rows)
     return totals
+
+
+def read_outcomes(layout: ScoreLayout, examples: Examples) -> tuple[Array, Array | None]:
+    """Return the targets and the weights against which some examples' scores are measured."""
+    if layout.horizon is None:
+        return examples.y, examples.weights
+
+    events, weights, _ = weigh_outcomes(layout.horizon, Cohort(examples.y, examples.weights))
+    return events, weights
 
 
 def _count_classes(totals: ScoreTotals, labels: Array, scores: Array, weights: Array, persons: Array) -> None:

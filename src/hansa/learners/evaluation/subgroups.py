@@ -17,6 +17,7 @@ from msgspec import structs
 from hansa.core.assessment import Assessment, Subgroup
 from hansa.core.examples import Examples, Shard, join_examples
 from hansa.core.tensor import Array
+from hansa.learners.evaluation.censoring import Cohort
 from hansa.learners.evaluation.finished_models import Model, predict_rows
 from hansa.learners.evaluation.label_means import average_labels
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
@@ -88,7 +89,8 @@ class GroupedScores:
     def sum_rows(self, mask: Array) -> ScoreTotals:
         """Return the totals of some rows."""
         part = self.examples.subset(mask)
-        return sum_scores(self.layout, part.y, self.scores[mask], part.weights, part.persons)
+        whole = Cohort(self.examples.y, self.examples.weights)
+        return sum_scores(self.layout, part.y, self.scores[mask], part.weights, part.persons, whole=whole)
 
     def count_people(self) -> dict[str, int]:
         """Return the people with each value."""
@@ -154,6 +156,8 @@ def add_up_subgroups(parts: Sequence[ScoreTotals]) -> ScoreTotals:
         shares = np.array([part.rows for part in parts]) / max(whole.rows, 1)
         lost = [part.correction[0] / max(part.correction[1], 1.0) for part in parts]
         whole.correction[:] = shares**2 @ lost, 1.0
+    if len(parts) > 1:  # the subgroups' sums lack the pairs between them
+        whole.concordance_sums[:] = 0
     return whole
 
 
@@ -223,12 +227,12 @@ def _protect_labels(parts: Sequence[ScoreTotals], results: Sequence[Assessment],
 
 
 def _drop_threshold_figures(result: Assessment) -> Assessment:
-    """Return a subgroup's result without the decision curve, and with no metric but the headline.
+    """Return a subgroup's result without the decision curve, and with no metric but the headline and any C-index.
 
     The net benefit and the accuracy count the outcomes on either side of a threshold. The whole's counts minus the shown
     subgroups' are those of the withheld ones, and a threshold may have just one of these on one side.
     """
-    metrics = {name: value for name, value in result.metrics.items() if name == result.headline}
+    metrics = {name: value for name, value in result.metrics.items() if name in (result.headline, "c_index")}
     if result.risks is None or not result.risks.net_benefit:
         return structs.replace(result, metrics=metrics)
 

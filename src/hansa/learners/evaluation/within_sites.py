@@ -23,6 +23,7 @@ import numpy as np
 from hansa.core.assessment import WithinSites
 from hansa.core.examples import UNKNOWN_LABEL
 from hansa.core.tensor import Array
+from hansa.learners.boosting.concordance import compute_influences
 from hansa.learners.evaluation.exact_ranks import rank_rows
 from hansa.learners.evaluation.intervals import compute_placements, find_t_quantile
 from hansa.learners.evaluation.score_grid import list_tasks
@@ -176,6 +177,18 @@ def compute_variance(score: SiteScore, persons: Array) -> float:
     """Return the variance of a score or a difference, given each row's person."""
     by_person = np.bincount(persons, score.influences)
     return float(by_person @ by_person) * score.people / max(score.people - 1, 1)
+
+
+def make_concordance_terms(times: Array, risks: Array, weights: Array, persons: Array) -> Array:
+    """Return what a site adds to the :class:`WithinSums` of the C-index, in which w_k is the weight of its rows."""
+    measured = compute_influences(times, risks, weights)
+    if measured is None:
+        return np.array(WithinSums())
+
+    value, influences = measured
+    people_with_event = len(np.unique(persons[times > 0]))
+    score = SiteScore(value, float(weights.sum()), influences, people_with_event)
+    return make_terms(score, ScoredRows(2, times, risks, weights, persons))
 
 
 def make_terms(score: SiteScore | None, rows: ScoredRows) -> Array:

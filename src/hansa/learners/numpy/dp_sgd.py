@@ -89,7 +89,7 @@ def _pool_valid_examples(name: str, network: Network, data: Examples) -> Pool:
     if not is_numeric:
         return inputs.pool(name, network, [data])  # this raises an error that depends only on the dtypes
 
-    if network.loss == "mse":
+    if network.loss in ("mse", "survival"):
         valid_targets = np.isfinite(y)
     elif network.loss == "logistic":
         valid_targets = inputs.are_labels(y)

@@ -17,7 +17,8 @@ from hansa.core.model import bends
 from hansa.core.params import Params
 from hansa.core.tensor import Array, sigmoid
 from hansa.errors import ConfigError, DataError
-from hansa.learners.metrics import Metric, average_known_labels, measure, probabilities
+from hansa.learners import survival
+from hansa.learners.metrics import Metric, average_known_labels, bind_weights, measure, probabilities
 from hansa.learners.numpy import inputs
 from hansa.learners.numpy.batches import Pool
 from hansa.learners.numpy.network import Network, backward, backward_from_features, forward, loss_and_grad
@@ -74,8 +75,13 @@ def evaluate_parties(
         scores_by_party = [np.zeros(0)] * len(sizes)
 
     results: list[Metrics] = []
-    for loss, rows, party_scores in zip(means[0].tolist(), pool.rows, scores_by_party, strict=True):
-        party_metrics = _compute_metrics(metrics, pool.y[rows], party_scores, is_regression)
+    for loss, data, rows, party_scores in zip(means[0].tolist(), datas, pool.rows, scores_by_party, strict=True):
+        if network.loss == "survival":
+            times = survival.censor_at_horizon(pool.y[rows], network.widths[-1])
+            weighted = metrics if data.weights is None else bind_weights(metrics, data.weights)
+            party_metrics = measure(weighted, times, party_scores, numbers=True)
+        else:
+            party_metrics = _compute_metrics(metrics, pool.y[rows], party_scores, is_regression)
         results.append({"loss": loss, **party_metrics})
 
     return results
@@ -118,6 +124,8 @@ def _convert_to_scores(network: Network, output: Array) -> Array:
     """Return a copy of the outputs in the form that the metrics read."""
     if network.loss == "cross_entropy":
         return probabilities(output)
+    if network.loss == "survival":
+        return survival.compute_risks(output)
 
     numbers = output.astype(np.float64)
     return sigmoid(numbers) if network.loss == "logistic" else numbers
@@ -149,6 +157,8 @@ def _measure(network: Network, output: Array, target: Array) -> Array:
         default_metric = np.abs(output[0] - target).mean(axis=1)
     elif network.loss == "logistic":
         default_metric = average_known_labels((output[0] > 0) == (target == 1), target)
+    elif network.loss == "survival":  # its metric compares the rows with each other
+        default_metric = np.zeros(len(target))
     else:
         default_metric = output[0].argmax(axis=1) == target
 

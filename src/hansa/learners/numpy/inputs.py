@@ -84,6 +84,8 @@ def targets(name: str, network: Network, y: Array, used: Array | None) -> Array:
     """
     if network.loss == "mse":
         return values(name, network.widths[-1], y)
+    if network.loss == "survival":
+        return values(name, 1, y).astype(np.float64) / network.horizon
     if network.loss == "logistic":
         return _check_multilabel(name, values(name, network.widths[-1], y), used)
 

@@ -21,6 +21,7 @@ from hansa.core.capabilities import (
     get_learner_facts,
 )
 from hansa.core.examples import Examples
+from hansa.core.horizon import Horizon
 from hansa.core.learner import (
     LocalWork,
     Metrics,
@@ -36,6 +37,7 @@ from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array, Dense, Tensor, all_finite
 from hansa.core.update import Update
 from hansa.errors import ConfigError
+from hansa.learners import survival
 from hansa.learners.metrics import AUTO_METRICS, Metric, MetricSpec, resolved
 from hansa.learners.numpy import dp_sgd, inputs, reference
 from hansa.learners.numpy.evaluation import backpropagate, evaluate_parties, mean_loss_and_grad, predict
@@ -55,7 +57,12 @@ Precision: TypeAlias = Literal["float32", "float64"]
 _MAX_CLASSES_FOR_AUC = 15
 _CACHE_BYTES = 1 << 20
 _MAX_PARTIES_PER_CALL = 128
-_OUTPUT_TYPES: Final[Mapping[Loss, Scale]] = {"mse": "numbers", "cross_entropy": "logits", "logistic": "label_logits"}
+_OUTPUT_TYPES: Final[Mapping[Loss, Scale]] = {
+    "mse": "numbers",
+    "cross_entropy": "logits",
+    "logistic": "label_logits",
+    "survival": "numbers",
+}
 _CLASS_FEATURES: Final = frozenset({Feature.LOGIT_OFFSETS, Feature.SPLIT_TRAINING})
 """The algorithms that ask for these take the outputs for the logits of one softmax, as FedLC and distillation do."""
 _CLASS_METRICS: Final = ("top5_accuracy", "calibration_error", "pooled_roc_auc")
@@ -100,11 +107,16 @@ class NetworkLearner(RecordsSettings, ABC):
             features -= _CLASS_FEATURES
             limited_by = limited_by or "several targets (loss 'logistic')"
 
+        is_survival = get_learner_facts(self).loss == "survival"
+        if is_survival:
+            features -= _CLASS_FEATURES
+            limited_by = limited_by or "survival times"
+
         return Capabilities(
             features=features,
             optimizer=replace(self.optimizer.describe(), keeps_state=self.keep_optimizer),
             settings=read_settings(self, "optimizer", "batch_size", "epochs", "keep_optimizer"),
-            data_options=("weight",),
+            data_options=("weight", "event") if is_survival else ("weight",),
             uses_dp_sgd=is_private,
             limited_by=limited_by,
         )
@@ -214,9 +226,8 @@ class NetworkLearner(RecordsSettings, ABC):
         metrics = self._metrics(params)
 
         # Only the defaults support sample weights, and the AUC sorts all rows once for each class.
-        if self.metrics == AUTO_METRICS and (
-            network.widths[-1] > _MAX_CLASSES_FOR_AUC or any(data.weights is not None for data in datas)
-        ):
+        needs_defaults = network.widths[-1] > _MAX_CLASSES_FOR_AUC or any(data.weights is not None for data in datas)
+        if self.metrics == AUTO_METRICS and needs_defaults and network.loss != "survival":
             metrics = None
         return evaluate_parties(self._name, network, params, datas, metrics, non_negative=self._is_bounded(network))
 
@@ -232,10 +243,23 @@ class NetworkLearner(RecordsSettings, ABC):
         return max(1, min(_MAX_PARTIES_PER_CALL, _CACHE_BYTES // max(params.flat.nbytes, 1)))
 
     def predict(self, params: Params, x: Array) -> Array:
-        """Return regression predictions or class logits, shape (n, outputs)."""
+        """Return regression predictions or class logits, shape (n, outputs), or the risks by a horizon, shape (n, 1)."""
         network = self.network(params)
         output = predict(self._name, network, params, x)
+        if network.loss == "survival":
+            return survival.compute_risks(output)[:, None]
         return np.maximum(output, 0) if self._is_bounded(network) else output
+
+    def get_horizon(self, params: Params) -> Horizon | None:
+        """Return the horizon by which a model predicts a risk; None if it predicts something else."""
+        network = self.network(params)
+        if network.loss != "survival":
+            return None
+        return Horizon(network.horizon, has_competing=network.widths[-1] > survival.OUTPUTS_PER_CAUSE)
+
+    def predict_reference(self, params: Params) -> float:
+        """Return the risk of the person whose relative hazard is 1, which is one whose standardized features are all 0."""
+        return self.predict(params, np.zeros((1, self.network(params).n_features))).item()
 
     def _is_bounded(self, network: Network) -> bool:
         """Return whether a negative output becomes 0. Training uses the raw outputs, so the weights stay the same."""
@@ -316,6 +340,10 @@ class NetworkLearner(RecordsSettings, ABC):
 
     def _metrics(self, params: Params | None = None) -> dict[str, Metric] | None:
         """Return the configured metrics, or None for the defaults."""
+        if get_learner_facts(self).loss == "survival":
+            specs = ("c_index",) if self.metrics in (None, AUTO_METRICS) else self.metrics
+            return resolved(f"{self._name}.metrics", specs, numbers=True)
+
         if self.metrics is None:
             return None
         specs = (self.metrics,) if isinstance(self.metrics, str) else self.metrics

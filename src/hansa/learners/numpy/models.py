@@ -15,6 +15,7 @@ from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
+from hansa.learners import survival
 from hansa.learners.metrics import MetricSpec
 from hansa.learners.numpy import inputs
 from hansa.learners.numpy.evaluation import backpropagate_features, outputs
@@ -60,8 +61,11 @@ class Linear(NetworkLearner):
         loss: ``mse``; ``auto``, which fits the model of :class:`Softmax` if the targets are classes; or ``logistic`` for
             multi-label classification. That is a one-vs-rest logistic regression: the loss is the sum of the outputs'
             binary cross-entropies, against labels of 0 and 1, and the label -100 is left out as unknown. A plan with
-            ``targets`` sets it in place of ``auto``.
+            ``targets`` sets it in place of ``auto``. A plan with an ``event`` sets ``survival``, which predicts the risk by a
+            horizon from times that are negative if censored; see :mod:`hansa.learners.survival`.
         non_negative: whether a regression predicts 0 in place of a negative value. A plan's ``[preparation]`` can set it.
+        horizon: the time by which the survival loss predicts the risk. A plan takes it from ``[preparation]``.
+        competing_event: whether its targets also have a competing event. A plan with ``competing_value`` sets it.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -77,13 +81,18 @@ class Linear(NetworkLearner):
     metrics: tuple[MetricSpec, ...] | None = None
     dp_sgd: DPSGDConfig | None = None
     keep_optimizer: bool = field(default=False, kw_only=True)
-    loss: Literal["mse", "auto", "logistic"] = field(default="mse", kw_only=True)
+    loss: Literal["mse", "auto", "logistic", "survival"] = field(default="mse", kw_only=True)
     non_negative: bool = field(default=False, kw_only=True, repr=False)
+    horizon: float | None = field(default=None, kw_only=True, repr=False)
+    competing_event: bool = field(default=False, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
         _check_penalties(self)
-        validation.choice("Linear.loss", self.loss, ("mse", "auto", "logistic"))
+        validation.choice("Linear.loss", self.loss, ("mse", "auto", "logistic", "survival"))
+        survival.check_settings("Linear", self.loss, self.horizon, self.competing_event)
+        if self.loss == "survival" and self.horizon is None:
+            raise ConfigError("Linear: survival times need a horizon; add horizon = TIME under [preparation]")
         self._metrics()  # resolving the metrics validates them
 
     def facts(self) -> LearnerFacts:
@@ -96,12 +105,19 @@ class Linear(NetworkLearner):
         )
 
     def init(self, rng: Key, example: Examples) -> Params:
-        """Return zeros, for the features and outputs of ``example``."""
-        return self._init_params(rng, example, _count_last_layer("Linear", self.loss, None, example))
+        """Return zeros for the features and outputs of ``example``, apart from a survival model's bias."""
+        if self.loss != "survival":
+            return self._init_params(rng, example, _count_last_layer("Linear", self.loss, None, example))
+
+        bias = survival.make_first_outputs(self.competing_event)
+        params = self._init_params(rng, example, len(bias))
+        params["bias"][:] = bias
+        return params
 
     def shaped(self, features: int, last: int) -> Network:
         """Return the network for this many features and outputs."""
-        return Network((features, last), "relu", _resolve_loss(self.loss, last), _get_single_penalty(self.l2))
+        loss = _resolve_loss(self.loss, last)
+        return Network((features, last), "relu", loss, _get_single_penalty(self.l2), horizon=self.horizon or 0.0)
 
 
 @final

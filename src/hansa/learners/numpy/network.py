@@ -12,9 +12,10 @@ import numpy as np
 from hansa.core.examples import UNKNOWN_LABEL
 from hansa.core.params import Layout
 from hansa.core.tensor import Array, sigmoid
+from hansa.learners import survival
 
 Activation: TypeAlias = Literal["relu", "tanh"]
-Loss: TypeAlias = Literal["cross_entropy", "mse", "logistic"]
+Loss: TypeAlias = Literal["cross_entropy", "mse", "logistic", "survival"]
 ClassWeights: TypeAlias = tuple[float, ...] | Literal["balanced"] | None
 """A loss weight per class; ``"balanced"`` weights by inverse local class frequency."""
 
@@ -34,12 +35,13 @@ class Network:
     Args:
         widths: input, hidden and output widths.
         activation: the hidden layers' activation.
-        loss: ``cross_entropy``, ``mse`` averaged over the outputs, or ``logistic`` summed over the known labels.
+        loss: ``cross_entropy``, ``mse`` averaged over the outputs, ``logistic`` summed over the known labels, or ``survival``.
         l2: the coefficient of ``l2 / 2 * ||weights||^2``, which excludes biases.
         class_weights: loss weights by class; None for 1.
         penalties: if not empty, a single layer holds one model for each of these, which replace ``l2``. The models have
             equal shares of the outputs, in this order, and each has its own loss; see :mod:`.penalties`.
         bends: as :attr:`~hansa.core.params.Layout.bends`. The input width includes them.
+        horizon: with the survival loss, the time by which it predicts the risk.
     """
 
     widths: tuple[int, ...]
@@ -49,6 +51,7 @@ class Network:
     class_weights: ClassWeights = None
     penalties: tuple[float, ...] = ()
     bends: tuple[int, ...] = ()
+    horizon: float = 0.0
 
     @property
     def n_features(self) -> int:
@@ -103,13 +106,19 @@ def loss_and_grad(loss: Loss, output: Array, target: Array) -> tuple[Array, Arra
     Args:
         loss: the network's loss.
         output: shape (parties, examples, outputs).
-        target: valid class indices, shape (parties, examples), or regression targets or labels shaped like ``output``.
+        target: valid class indices, shape (parties, examples), regression targets or labels shaped like ``output``,
+            or survival times in units of the horizon, shape (parties, examples, 1).
     """
     if loss == "mse":
         output -= target
         grad_output = output * (2.0 / output.shape[-1])
         mean_squares: Array = np.einsum("pno,pno->pn", output, output) / output.shape[-1]
         return mean_squares, grad_output
+
+    if loss == "survival":
+        terms = survival.compute_terms(output.reshape(-1, output.shape[-1]), target)
+        output[:] = terms.gradients.reshape(output.shape)
+        return terms.losses.astype(output.dtype).reshape(output.shape[:-1]), output
 
     if loss == "logistic":
         is_known = target != UNKNOWN_LABEL

@@ -12,6 +12,7 @@ from hansa.core.learner import LocalWork, make_frozen_mask
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, sigmoid
+from hansa.learners import survival
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.numpy.network import Network
 from hansa.learners.numpy.training import TrainConfig
@@ -153,6 +154,10 @@ def _loss(network: Network, z: Array, y: Array) -> tuple[Array, Array]:
     if network.loss == "mse":
         error = z - y
         return np.mean(error**2, axis=1), 2 * error / z.shape[1]
+
+    if network.loss == "survival":
+        terms = survival.compute_terms(z, y)
+        return terms.losses, terms.gradients.astype(z.dtype)
 
     if network.loss == "logistic":
         is_known = y != UNKNOWN_LABEL

@@ -64,7 +64,12 @@ def classifies(plan: PlanDraft) -> bool:
 
 def regresses(plan: PlanDraft) -> bool:
     """Return whether the plan says that it predicts a number."""
-    return plan.preparation.get("task") == "regression"
+    return plan.preparation.get("task") == "regression" and not has_survival_times(plan)
+
+
+def has_survival_times(plan: PlanDraft) -> bool:
+    """Return whether the plan or its source names a column of events."""
+    return "event" in plan.preparation or "event" in read_source_options(plan.data)
 
 
 def leaves_regression_loss_open(plan: PlanDraft) -> bool:
@@ -243,6 +248,10 @@ def evaluates_privately(plan: PlanDraft) -> bool:
     if test_fraction == 0:
         return False
 
+    # A weight for censoring depends on the other people, so one person's part in the figures has no bound.
+    if has_survival_times(plan):
+        return False
+
     # The errors of a regression are bounded by its target's range.
     has_range = plan.codebook or plan.privacy.setup_share
     if get_learner_facts(plan.learner).loss == "mse" and not has_range:
@@ -312,10 +321,8 @@ def leaves_growth_open(plan: PlanDraft) -> bool:
 
 def can_propose_trees(plan: PlanDraft) -> bool:
     """Return whether a plan's trees can be fitted without exact histograms."""
-    # The plan gives its learner the Cox loss only later.
-    has_survival_times = "event" in plan.preparation or "event" in read_source_options(plan.data)
     can_propose = plan.facts.can_propose_trees
-    return not has_survival_times and can_propose is not None and can_propose(plan.learner)
+    return can_propose is not None and can_propose(plan.learner)
 
 
 def proposes_trees(plan: PlanDraft) -> bool:

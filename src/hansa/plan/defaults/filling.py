@@ -100,7 +100,7 @@ def _reject_unstated_histograms(plan: PlanDraft) -> None:
     # Another library's trees cannot be grown from histograms either, and the protocol names what they need.
     if schema.display_name(type(plan.learner)) == "boosted_trees":
         mistake = (
-            "survival times, forests and the absolute error need exact histograms, from which the server can read"
+            "forests and the absolute error need exact histograms, from which the server can read"
             " single people's outcomes; to accept that, set propose_trees = false under [protocol]"
         )
         raise PlanError([mistake])

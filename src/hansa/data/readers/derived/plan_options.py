@@ -133,7 +133,8 @@ def _warn_of_replaced_choices(source: TableOptions, changes: Mapping[str, Any]) 
 
 def _forget_source_outcome(source: TableOptions) -> TableOptions:
     """Reset the options that describe the source's own target, for a plan that predicts something else."""
-    return replace(source, threshold=None, task="auto", event="", event_value=(), exposure="", positive_class="")
+    without_times = replace(source, event="", event_value=(), competing_value=(), horizon=None)
+    return replace(without_times, threshold=None, task="auto", exposure="", positive_class="")
 
 
 def list_empty_dates(study: Study, table: Table, features: Sequence[str], *, is_private: bool) -> list[str]:

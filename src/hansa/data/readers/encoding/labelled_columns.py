@@ -31,7 +31,11 @@ def settle_labels(table: RawTable, options: TableOptions) -> tuple[RawTable, Tab
             columns[name] = show_codes(cells)
 
         if name == options.event:
-            options = replace(options, event_value=_respell(options.event_value, dictionary, shows_labels))
+            options = replace(
+                options,
+                event_value=_respell(options.event_value, dictionary, shows_labels),
+                competing_value=_respell(options.competing_value, dictionary, shows_labels),
+            )
         if name == options.target and options.positive_class:
             classes = _respell([options.positive_class], dictionary, shows_labels)
 
@@ -58,7 +62,7 @@ def _needs_codes(name: str, dictionary: ValueLabels, options: TableOptions) -> b
 
     named: Sequence[str] = ()
     if name == options.event:
-        named = options.event_value
+        named = (*options.event_value, *options.competing_value)
     elif name == options.target:
         named = [options.positive_class]
     return any(dictionary.is_code(value) and not dictionary.is_label(value) for value in named)

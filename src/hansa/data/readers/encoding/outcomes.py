@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
 
 import numpy as np
 
+from hansa.core.horizon import CENSORED, COMPETING, EVENT, Horizon
 from hansa.core.tensor import Array
 from hansa.data.readers import column_types
+from hansa.data.readers.cells.typed import take_cells
 from hansa.data.readers.column_source import Column
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
@@ -25,8 +28,13 @@ def parse_outcome_column(table: RawTable, options: TableOptions) -> Column | Non
     Raises:
         DataError: the options contradict each other.
     """
-    if options.event_value and not options.event:
-        raise DataError("event_value= needs event=, the column that holds it")
+    for option in ("event_value", "competing_value", "horizon"):
+        if getattr(options, option) and not options.event:
+            raise DataError(f"{option}= needs event=, the column that says how each person's follow-up ended")
+    if options.competing_value and not (options.event_value and options.horizon):
+        raise DataError("competing_value= needs event_value= and horizon=, which say whose risk is predicted by when")
+    if set(map(_normalize, options.competing_value)) & set(map(_normalize, options.event_value)):
+        raise DataError("a value cannot be in both event_value and competing_value; remove it from one")
 
     name = options.event or options.exposure
     if not name:
@@ -44,11 +52,11 @@ def parse_outcome_column(table: RawTable, options: TableOptions) -> Column | Non
 
 
 def combine_outcome(
-    target: Column, outcome: Column, weights: Array | None, options: TableOptions
+    target: Column, outcome: Column, weights: Array | None, options: TableOptions, *, is_private: bool
 ) -> tuple[Column, Array | None]:
     """Return the target and the sample weights that express an ``event`` or ``exposure`` column.
 
-    A censored time is negated, as in XGBoost. A count becomes a rate that is weighted by its exposure, which gives the
+    :mod:`hansa.core.horizon` says how one number holds a time and its ending. A count becomes a rate that is weighted by its exposure, which gives the
     Poisson likelihood with the offset log(exposure).
 
     Raises:
@@ -59,8 +67,9 @@ def combine_outcome(
 
     if options.event:
         times = np.maximum(target.numbers, _EARLIEST_TIME)
-        signed_times = np.where(_read_events(outcome, options), times, -times)
-        return replace(target, numbers=signed_times), weights
+        is_competing = np.isin(outcome.strings, _list_spellings(outcome, options.competing_value))
+        endings = np.select([_read_events(outcome, options, is_private), is_competing], [EVENT, COMPETING], CENSORED)
+        return replace(target, numbers=Horizon(options.horizon or np.inf).write(times, endings)), weights
 
     exposure = None if outcome.numbers is None else np.asarray(outcome.numbers)
     if exposure is None or not (np.isfinite(exposure) & (exposure > 0)).all():
@@ -72,7 +81,30 @@ def combine_outcome(
     return rates, exposure * weights
 
 
-def _read_events(column: Column, options: TableOptions) -> Array:
+def find_invalid_follow_up(table: RawTable, options: TableOptions, has_invalid_time: Array) -> Array:
+    """Return the mask of the rows whose event or negative time would be an error, which under DP would reveal them."""
+    events = table.columns[options.event]
+    markers = options.spelling.missing_markers(options.event, events)
+    invalid_texts = {text for text in set(events) if text in markers or not (options.event_value or is_indicator(text))}
+
+    valid_rows = np.flatnonzero(~has_invalid_time)
+    cells = take_cells(table.columns[options.target], valid_rows)
+    origins = table.origins.select(valid_rows)
+    times = column_types.read(options.target, cells, origins, options.spelling, False, categorical_option="").numbers
+
+    is_invalid = np.array([text in invalid_texts for text in events], bool)
+    if times is not None:
+        is_invalid[valid_rows] |= np.less(times, 0)
+    return is_invalid
+
+
+def _list_spellings(column: Column, values: Collection[str]) -> list[str]:
+    """Return the texts in a column that stand for any of some values."""
+    wanted = set(map(_normalize, values))
+    return [text for text in set(column.strings) if _normalize(text) in wanted]
+
+
+def _read_events(column: Column, options: TableOptions, is_private: bool) -> Array:
     """Return whether each row is an event, by ``event_value`` or else by the usual spellings of true and false."""
     cells = list(column.strings)
     labels = {text: _normalize(text) for text in set(cells)}
@@ -82,7 +114,9 @@ def _read_events(column: Column, options: TableOptions) -> Array:
             f"which value of column '{options.event}' is the event? Set event_value to one or more of"
             f" {', '.join(map(repr, sorted(labels)[:6]))}"
         )
-    if events and len(labels) > 1 and events.isdisjoint(labels.values()):
+
+    # Under DP, one person's event must not decide whether the table is read.
+    if events and len(labels) > 1 and events.isdisjoint(labels.values()) and not is_private:
         raise DataError(f"column '{options.event}' has several values, but none of event_value; check its spelling")
 
     if events:

@@ -207,7 +207,8 @@ class _Site:
     def _read_targets(self, rows: LocalRows, model: Trees) -> tuple[Array, Array]:
         """Return the targets and the sample weights."""
         outputs = len(model.start)
-        y = rows.recall("targets", (self.learner.loss, outputs), lambda: self.learner.targets(outputs, rows.data))
+        inputs = (self.learner.loss, self.learner.horizon, outputs)
+        y = rows.recall("targets", inputs, lambda: self.learner.targets(outputs, rows.data))
         return y, rows.recall("weights", (), lambda: get_weights(rows.data))
 
     def _sum_bands(self, codes: Array, fixed_point: Array) -> Array:
