@@ -53,7 +53,7 @@ from hansa.data.readers.value_format import MISSING, ValueFormat
 from hansa.errors import DataError
 
 _MIN_BULK_ROWS: Final = 1000
-"""The general parsers read a shorter column in less time than it takes to import PyArrow."""
+"""The general parsers read a shorter column in less time than it takes to import PyArrow's kernels."""
 _LEADING_ZERO: Final = re.compile(r"\n0[0-9]{2}")
 """Finds a cell such as 042 in a column that is joined by newlines."""
 _PROBED_ROWS: Final = 16

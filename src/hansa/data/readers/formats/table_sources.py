@@ -66,7 +66,7 @@ def csv(
             be a zip archive of one file.
         header: the column names, if the file has no header row.
         delimiter: the field separator, or ``tab`` or ``space``; empty detects it from the first lines.
-        encoding: the text encoding, such as ``cp1252``; empty detects UTF-8 and UTF-16, and guesses a code page with a warning.
+        encoding: the text encoding, such as ``cp1252``; a byte-order mark overrides it. If empty, it is UTF-8 or is guessed with a warning.
         skiprows: the number of lines to skip before the table; 0 detects the header.
         test: a file with the same columns to use as the central test set.
     """

@@ -147,7 +147,7 @@ def _parse_ragged(block: str, delimiter: str, width: int) -> tuple[list[ArrowStr
         rows = _to_rows(_parse("\n".join(texts.values()), delimiter, other_width))
         ragged.update(zip(texts, rows, strict=True))
 
-    all_rows = []
+    all_rows: list[list[str]] = []
     for index in sorted(ragged):
         all_rows += [next(regular_rows) for _ in range(index - len(all_rows))]
         all_rows.append(ragged[index][:width] + [""] * (width - len(ragged[index])))
