@@ -34,11 +34,25 @@ def test_the_starter_states_its_guesses():
         ("event=event&event_value=1&horizon=0.001", "can have had the event"),
         ("event=event&event_value=1&horizon=soon", "positive number"),
         ("horizon=5", "event="),
+        ("event=event&event_value=1&competing_value=3", "no value of competing_value"),
+        ("event=event&event_value=7", "no value of event_value"),
     ],
 )
-def test_a_horizon_that_does_not_fit_is_refused(options, message):
+def test_options_that_do_not_fit_the_rows_are_refused(options, message):
     with pytest.raises(HansaError, match=message):
         hs.starter_plan(f"csv:site*.csv?{options}", target="time")
+
+
+def test_a_misspelled_competing_event_does_not_become_censoring():
+    with pytest.raises(HansaError, match="none of competing_value"):
+        hs.data.load("csv:site0.csv?target=time&event=event&event_value=1&competing_value=3&horizon=8")
+
+
+def test_a_learner_that_does_not_know_of_a_competing_event_is_refused():
+    data = hs.data.load("csv:site0.csv?target=time&event=event&event_value=1&competing_value=2&horizon=8")
+    plan = hs.Plan(hs.FederatedGBDT(rounds=2), hs.learners.BoostedTrees("survival"))
+    with pytest.raises(HansaError, match="competing events"):
+        hs.simulate(plan, data.partition(hs.data.IID(), parties=3))
 
 
 @pytest.mark.slow
@@ -48,7 +62,9 @@ def test_a_model_predicts_and_is_validated_at_another_hospital():
     hansa("init", "--data", source, "--target", "time", "--horizon", "10")
     assert "C-index" in hansa("simulate", "plan.toml", "--out", "run")
     report = Path("run/report.html").read_text()
-    assert all(words in report for words in ("Decision curve", "Calibration", "Brier score", "event by 10"))
+    assert all(
+        words in report for words in ("Decision curve", "Calibration", "Brier score", "event by 10", "log hazard")
+    )
 
     external, truth = make_patients(3000, seed=1, competes=True)
     external.to_csv("external.csv", index=False)

@@ -8,7 +8,7 @@ from hansa.core.horizon import Horizon
 from hansa.learners.evaluation.assessing import assess
 from hansa.learners.evaluation.score_bands import hide_classes
 from hansa.learners.evaluation.score_totals import make_layout, sum_scores
-from hansa.learners.evaluation.site_totals import list_cells
+from hansa.learners.evaluation.site_totals import SiteTotals, list_cells
 from tests.analytics.r_oracle import run_r
 from tests.survival.patients import HORIZON, load_r_table, make_patients, predict, train, write_sites
 
@@ -88,10 +88,8 @@ def test_the_figures_of_a_training_equal_those_of_r(tmp_path, name, horizon, opt
             "benefit": np.subtract([point.model for point in curve], figures["benefit"]),
         }
         largest = {figure: float(np.abs(error).max()) for figure, error in errors.items()}
-        print(name, estimator, largest)
-        if estimator == "by_site":  # the bounds are the manual's, for a few hundred people
-            assert largest["auc"] < 0.002 and largest["brier"] < 0.002
-            assert largest["slope"] < 0.03 and largest["benefit"] < 0.03
+        assert largest["auc"] < (0.002 if estimator == "by_site" else 0.005), largest
+        assert largest["brier"] < 0.002 and largest["slope"] < 0.03 and largest["benefit"] < 0.03, largest
 
 
 def score_patients(count=400, seed=0):
@@ -120,3 +118,7 @@ def test_a_site_whose_follow_up_ends_early_does_not_raise_the_observed_risk():
     assert together.metrics["roc_auc"] == pytest.approx(alone.metrics["roc_auc"])
     assert "leave out the sites" in together.caveats[-1]
     assert assess(short, "file").metrics.keys() == {"c_index"}
+
+    # In a federation, such a site must not count as one of those that hide each other.
+    offer, released = SiteTotals(short, {}, None, [], withholds_others=False).release(is_summed=True)
+    assert (offer.form, released) == ("withheld", None)

@@ -29,7 +29,7 @@ unname(rowMeans(by_split))
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["rotterdam", "colon", "gbsg", "flchain", "nafld1"])
-def test_the_default_ranks_as_well_as_cox_and_is_calibrated(tmp_path, monkeypatch, name):
+def test_the_default_ranks_as_well_as_cox_and_is_calibrated(tmp_path, monkeypatch, record_property, name):
     sums = []
     aggregate = Summation.aggregate
 
@@ -49,7 +49,7 @@ def test_the_default_ranks_as_well_as_cox_and_is_calibrated(tmp_path, monkeypatc
         splits.append(table.assign(split=split, is_new=1 * is_new, risk=risks))
 
     cox_index, c_index, slope = run_r(R_COMPARISON, rows=pd.concat(splits))
-    print(f"{name}: C-index {c_index:.3f} against {cox_index:.3f}, slope {slope:.2f}, at most {max(sums)} sums")
+    record_property("figures", {"c_index": c_index, "cox": cox_index, "slope": slope, "sums": max(sums)})
     assert c_index >= cox_index - 0.01
     assert 0.8 <= slope <= 1.25
     assert max(sums) <= 80

@@ -147,7 +147,7 @@ def name_outcomes(assessment: Assessment, classes: Sequence[object]) -> list[str
     """Return the names of an assessment's classes. Those of a survival model are its outcomes at the horizon."""
     if assessment.horizon is None:
         return name_classes(classes, len(assessment.class_shares))
-    return ["no event", f"event by {assessment.horizon.time:g}"]
+    return ["no event", f"event by {assessment.horizon:g}"]
 
 
 def format_share(share: float) -> str:
@@ -273,7 +273,7 @@ def _state_horizon(assessment: Assessment) -> str:
         line_terms = {"slope": risks.slope, "intercept": risks.intercept}
         figures += [f"calibration {name} {term.value:z.2f}" for name, term in line_terms.items() if term is not None]
 
-    line = f"At the horizon of {assessment.horizon.time:g}, weighted for censoring"
+    line = f"At the horizon of {assessment.horizon:g}, weighted for censoring"
     return f"{line}: {', '.join(figures)}" if figures else ""
 
 

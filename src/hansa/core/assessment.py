@@ -12,7 +12,6 @@ import msgspec
 from msgspec.structs import replace
 
 from hansa.core.chat_scores import ChatComparison, Memorization
-from hansa.core.horizon import Horizon
 
 Source: TypeAlias = Literal["parties", "unseen", "central", "guest", "site", "file"]
 """Whose rows were scored: the training sites' together, those of the sites that did not train, the server's test set, a
@@ -214,7 +213,7 @@ class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     risks: RiskFigures | None = None
     by: str = ""
     subgroups: list[Subgroup] = []
-    horizon: Horizon | None = None
+    horizon: float | None = None
     c_index_interval: tuple[float, float] | None = None
 
     def __post_init__(self) -> None:

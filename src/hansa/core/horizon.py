@@ -48,6 +48,8 @@ class Horizon(msgspec.Struct, frozen=True):
         ([0.5, 0.2, 1.0, 0.1], [1, 0, 0, 2])
         """
         signed = np.ravel(target).astype(np.float64) / self.time
+
+        # Censored times reach down to -1, and competing ones begin at -2. The middle is safe from rounding.
         is_competing = (signed < -1.5) & self.has_competing
         times = np.where(is_competing, np.maximum(-signed - 2, 0.0), np.abs(signed))
 

@@ -19,7 +19,7 @@ import numpy as np
 from hansa.aggregation.statistics.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Requirements
+from hansa.core.capabilities import SURVIVAL_OPTIONS, Requirements
 from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -175,7 +175,8 @@ class CrossSiteEvaluation(Protocol):
     compares_sites = True
 
     def requirements(self) -> Requirements:
-        return Requirements(data_options=("weight", "missing", "event", "split_by", "inputs.model"), trains_once=True)
+        data_options = ("weight", "missing", *SURVIVAL_OPTIONS, "split_by", "inputs.model")
+        return Requirements(data_options=data_options, trains_once=True)
 
     @property
     def agrees_on_scaling(self) -> bool:

@@ -28,7 +28,7 @@ from hansa.config import schema, validation
 from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
 from hansa.core.assessment import DIFFERENCE_METRICS, Assessment
-from hansa.core.capabilities import Requirements
+from hansa.core.capabilities import SURVIVAL_OPTIONS, Requirements
 from hansa.core.examples import RowProblems, Shard
 from hansa.core.initial_model import OTHER_MODEL, digest_weights
 from hansa.core.learner import Learner, SupportsOutputScale
@@ -246,7 +246,7 @@ class ModelEvaluation(Protocol):
     def requirements(self) -> Requirements:
         other_input = [f"inputs.{OTHER_MODEL}"] if self.other_name else []
         return Requirements(
-            data_options=("weight", "missing", "split_by", "inputs.model", *other_input),
+            data_options=("weight", "missing", *SURVIVAL_OPTIONS, "split_by", "inputs.model", *other_input),
             rejects_dp_sgd="reports exact scores",
             needs_arrays="" if self.uses_own_metrics else "counts the scores of single rows",
             trains_once=True,
@@ -510,7 +510,7 @@ async def _pool(
     """
     too_few = RunError(
         "the sites' min_rows and min_parties allow no result, because too few of them have enough people: min_rows of each"
-        " class, and ten in all",
+        " class, ten in all, and for a survival model somebody who is followed up to the horizon",
         remedy="evaluate at more sites or on more rows; an owner can run hansa evaluate RUN TABLE on the site's own file",
     )
     reports = {site: answer.evaluation for site, answer in answers.items()}

@@ -164,6 +164,8 @@ async def sum_subgroups(
     pooled = _assess(parts, offers, column, grouping)
     if pooled.totals.rows < hidden.rows:
         caveat = "some sites have left out their rows of a subgroup, because they have too few"
+        if hidden.layout.horizon is not None:
+            caveat += ", or follow none of them up to the horizon"
         pooled = replace(pooled, assessment=_add_caveat(pooled.assessment, caveat))
     return pooled, RowProblems(*counts[:n_problems])
 

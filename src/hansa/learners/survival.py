@@ -51,7 +51,8 @@ WIDTHS: Final = np.diff(_EDGES)
 def _make_curves() -> Array:
     """Return the constant, the line and the parabola in each interval, shape (3, intervals).
 
-    The outputs' gradients are summed apart, so the curves are made orthogonal over a typical time at risk.
+    Each output gets trees and steps of its own, which ignore the others. So the curves
+    are made orthogonal over a typical time at risk.
     """
     middles = (_EDGES[:-1] + _EDGES[1:]) / 2
     time_at_risk = WIDTHS * np.exp(-middles)
@@ -106,8 +107,18 @@ def check_settings(learner: str, loss: str, horizon: float | None, has_competing
         raise ConfigError(f"{learner}: competing_event needs a horizon")
 
 
+def list_options(loss: str, has_competing: bool) -> tuple[str, ...]:
+    """Return a source's options for survival times that a learner with these settings can read."""
+    if has_competing:
+        return ("event", "competing_value")
+    return ("event",) if loss in ("survival", "cox") else ()
+
+
 def censor_at_horizon(target: Array, n_outputs: int) -> Array:
-    """Return targets in units of the horizon without their follow-up beyond it, on which the model has not trained."""
+    """Return targets in units of the horizon without their follow-up beyond it, on which the model has not trained.
+
+    A competing event is written as a censoring after the horizon, so the C-index keeps that person at risk throughout.
+    """
     return Horizon(1.0).write(*read_follow_up(target, n_outputs))
 
 

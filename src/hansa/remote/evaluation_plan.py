@@ -30,6 +30,7 @@ from hansa.data.readers.derived.variables import get_recorded_study
 from hansa.data.signature.affine import list_columns
 from hansa.errors import ConfigError, join_names
 from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
+from hansa.learners.evaluation.model_scores import predicts_hazards
 from hansa.learners.survival import find_horizon
 from hansa.plan import Plan
 from hansa.plan.preparation import (
@@ -146,6 +147,12 @@ def _require_scorable(artifact: ModelArtifact, is_local: bool) -> ModelArtifact:
         raise ConfigError(
             "the sites do not score a language model's answers for others; each owner sees them with hansa fetch, and"
             " hansa evaluate RUN FILE scores a local file of chats"
+        )
+
+    if predicts_hazards(artifact.learner, artifact.params):
+        raise ConfigError(
+            "a Cox model has no risks to test; compute a C-index from the output of hansa predict, or train a model"
+            " with hansa init --horizon"
         )
 
     signature = artifact.signature

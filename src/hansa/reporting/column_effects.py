@@ -7,6 +7,7 @@ sum of all trees that test no other column, minus its mean over the training row
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
@@ -29,7 +30,11 @@ if TYPE_CHECKING:
 _UNFOLDED_COLUMNS: Final = 6
 _MAX_COLUMNS: Final = 60
 _MAX_CATEGORIES: Final = 12
-_SCALES: Final = {"logistic": "the log odds of the event", "poisson": "the logarithm of the prediction"}
+_SCALES: Final = {
+    "logistic": "the log odds of the event",
+    "poisson": "the logarithm of the prediction",
+    "survival": "the log hazard of the event, averaged over time",
+}
 
 
 class Effect(NamedTuple):
@@ -64,6 +69,8 @@ def render_effects(run: SavedRun) -> Markup:
             return EMPTY
 
         model = BoostedTrees(loss=loss).trees(run.params)
+        if model.loss == "survival":  # its first output is the log hazard ratio
+            model = replace(model, start=model.start[:1], trees=list(model.trees)[:: len(model.start)])
         effects, other_share = measure_effects(model, recipe) if len(model.start) == 1 else ([], 0.0)
     except HansaError, LookupError, TypeError, ValueError:  # the folder has no whole model, or is damaged
         return EMPTY

@@ -10,6 +10,7 @@ from hansa.core.horizon import FOLLOWED_SHARE, guess_horizon, parse_horizon
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.option_values import parse_list
+from hansa.data.readers.encoding.outcomes import normalize_ending
 from hansa.errors import DataError, join_names
 from hansa.learners.evaluation.score_bands import MIN_PEOPLE
 from hansa.starter.site_columns import SiteColumn
@@ -35,7 +36,7 @@ def choose_horizon(
         return None, []
 
     times = np.concatenate([np.zeros(0), *target.values])
-    lines = _state_other_endings(columns.get(fold(stated["event"])), stated)
+    lines = _check_endings(columns.get(fold(stated["event"])), stated)
     if "horizon" in stated:
         horizon = parse_horizon(stated["horizon"])
         if len(times):
@@ -69,18 +70,31 @@ def _require_support(horizon: float, times: Array, name: str) -> None:
     )
 
 
-def _state_other_endings(events: SiteColumn | None, stated: Mapping[str, str]) -> list[str]:
-    """Return a line if several values count as censoring, because one of them may be a competing event."""
-    named = {fold(value) for value in parse_list(stated.get("event_value", ""))}
-    if events is None or not named or "competing_value" in stated:
+def _check_endings(events: SiteColumn | None, stated: Mapping[str, str]) -> list[str]:
+    """Return a line if several values count as censoring, because one of them may be a competing event.
+
+    Raises:
+        DataError: an option names no value that occurs. A private run could not tell, and would train without events.
+    """
+    if events is None or not events.counts or "event_value" not in stated:
         return []
 
-    others = sorted(value for value in events.counts if fold(value) not in named)
-    if len(others) < 2:
+    others = {normalize_ending(value) for value in events.counts}
+    for option in stated.keys() & {"event_value", "competing_value"}:
+        named = {normalize_ending(value) for value in parse_list(stated[option])}
+
+        # A file of SPSS or Stata may show the labels of the codes that the option names.
+        if all(map(str.isdecimal, named)) and not any(map(str.isdecimal, others)):
+            return []
+        if named.isdisjoint(others):
+            raise DataError(f"'{events.name}' has no value of {option}; it has {join_names(sorted(events.counts))}")
+        others -= named
+
+    if len(others) < 2 or "competing_value" in stated:
         return []
 
     line = (
-        f"Guess: the values {join_names(others)} of {events.name} all mean that the follow-up ended. If one rules the event"
-        " out, as death does, the risks are too high; add &competing_value=VALUE to --data"
+        f"Guess: the values {join_names(sorted(others))} of {events.name} all mean that the follow-up ended. If one rules"
+        " the event out, as death does, the risks are too high; add &competing_value=VALUE to --data"
     )
     return [line]

@@ -18,7 +18,13 @@ from hansa.core.capabilities.checks import (
     require_features,
 )
 from hansa.core.capabilities.conflicts import find_conflicts
-from hansa.core.capabilities.data_options import ALIGNMENT_OPTIONS, OPTIONS, TRAINING_OPTIONS, DataDescription
+from hansa.core.capabilities.data_options import (
+    ALIGNMENT_OPTIONS,
+    OPTIONS,
+    SURVIVAL_OPTIONS,
+    TRAINING_OPTIONS,
+    DataDescription,
+)
 from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, Feature, list_features
 from hansa.core.capabilities.finding import Conflict
 from hansa.core.capabilities.learner_facts import LearnerFacts
@@ -44,6 +50,7 @@ __all__ = [
     "FULL_BATCH",
     "OPTIONS",
     "PARTIAL_TRAINING",
+    "SURVIVAL_OPTIONS",
     "TRAINING_OPTIONS",
     "Capabilities",
     "ClientWeights",

@@ -46,6 +46,11 @@ OPTIONS: Final[Mapping[str, Option]] = {
         "use the learner boosted_trees or linear, or the query cox, or remove event=",
         needs_learner=True,
     ),
+    "competing_value": Option(
+        "competing events (competing_value=)",
+        "use the learner boosted_trees or linear, and state competing_value and horizon under [preparation]",
+        needs_learner=True,
+    ),
     "split_by": Option("split_by=", "remove the option, and list its column in drop="),
     "test": Option("a predefined test set", "its metrics come from the parties' own test rows", is_harmless=True),
     "public": Option("[simulation] public", "only distillation reads public data", is_harmless=True),
@@ -59,7 +64,8 @@ OPTIONS: Final[Mapping[str, Option]] = {
 }
 """The options by their key in ``data_options``."""
 
-TRAINING_OPTIONS: Final = ("weight", "missing", "event", "split_by", "inputs.model", "inputs.layers")
+SURVIVAL_OPTIONS: Final = ("event", "competing_value")
+TRAINING_OPTIONS: Final = ("weight", "missing", *SURVIVAL_OPTIONS, "split_by", "inputs.model", "inputs.layers")
 """The options of a protocol that passes each party's examples to the learner, and starts from ``get_initial_model``."""
 ALIGNMENT_OPTIONS: Final = ("missing", "inputs.alignment", "inputs.ids", "inputs.columns")
 """The options that :func:`hansa.vertical.common_rows` applies or checks for a vertical protocol."""

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from hansa.core.capabilities import SURVIVAL_OPTIONS
 from hansa.core.examples import Examples
 from hansa.core.table import Table
 from hansa.core.table.spelling import INDEX_COLUMN
@@ -350,7 +351,7 @@ def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: 
     recipe = build_recipe(encoded.columns, encoded.blocks, options) | record_detection(table, parsed.reusable)
     mixed_by = dataset.mixed_by or _find_first_mixing_option(encoded.columns, options)
     test_set = _select_test_set(encoded, persons)
-    used_options = (*dataset.options, "event") if options.event else dataset.options
+    used_options = (*dataset.options, *(option for option in SURVIVAL_OPTIONS if getattr(options, option)))
 
     # These fields of the dataset tell the DP checks what was inferred from the rows.
     fitted_fields = describe_fitted_steps(encoded.columns, encoded.blocks, options, bool(encoded.classes), party)

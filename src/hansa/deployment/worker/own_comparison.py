@@ -154,6 +154,10 @@ def _describe_calibration(scores: PairedScores, classes: Sequence[str]) -> list[
     observed = float(np.average(scores.target.reshape(len(scores.weights), -1)[:, -1], weights=scores.weights))
     predicted = float(np.average(scores.federated[:, -1], weights=scores.weights))
 
+    if scores.horizon is not None:
+        rates = f"the observed risk by {scores.horizon.time:g} is {format_share(observed)}"
+        return [f"{rates}, and the federated model predicts {format_share(predicted)}"] if observed else []
+
     if layout.classes == 2 and layout.has_probabilities:
         event = name_classes(classes, 2)[1]
         rates = f"{format_share(observed)} of these rows are {event!r}"

@@ -160,7 +160,10 @@ def count_for_binning(
     weights = get_weights(data)
 
     if learner.loss == "survival":
-        target_sums = [sum_to_limbs(weights * terms) for terms in _list_survival_terms(learner, y, task.outputs).T]
+        times, *events_by_cause = _list_survival_terms(learner, y, task.outputs).T
+        if checks is not None and checks.is_local:  # like a small class, a few events stay out of the base score
+            events_by_cause = [events * (events.sum() >= checks.min_rows) for events in events_by_cause]
+        target_sums = [sum_to_limbs(weights * terms) for terms in (times, *events_by_cause)]
     elif learner.numbers:
         # The server chooses the centre, and could find each exact target where the sum of the deviations bends.
         target_sums = [sum_to_limbs(weights * values) for values in (y, np.abs(coarsen(y) - task.centre))]

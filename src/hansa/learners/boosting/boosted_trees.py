@@ -213,8 +213,7 @@ class BoostedTrees(RecordsSettings):
 
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
-        data_options = ("weight", "missing", "event") if self.has_survival_times else ("weight", "missing")
-        return Capabilities(data_options=data_options)
+        return Capabilities(data_options=("weight", "missing", *survival.list_options(self.loss, self.competing_event)))
 
     def facts(self) -> LearnerFacts:
         """Return the settings that others need to know."""

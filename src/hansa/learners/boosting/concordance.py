@@ -51,7 +51,7 @@ def _sum_partners(target: Array, risk: Array, weights: Array, *, is_of_events: b
     With ``is_of_events``, these are the pairs in which the row is the earlier event, and otherwise the later time.
     """
     is_event = target > 0
-    risk_ranks = _rank(risk if is_of_events else -risk)
+    risk_ranks = _rank(risk if is_of_events else -risk)  # so that a concordant partner always has the lower rank
     time_ranks = _rank(2 * _rank(np.abs(target)) + np.where(is_event, 0, 1))  # at equal times, events come first
 
     # Each pair of times is counted at the highest bit in which their ranks differ, which takes O(n log^2 n). The rows

@@ -73,7 +73,7 @@ def assess(
         source=source,
         headline="roc_auc" if totals.layout.classes else "r2",
         min_rows=min_rows if min_rows > 1 else 0,
-        horizon=totals.layout.horizon,
+        horizon=None if totals.layout.horizon is None else totals.layout.horizon.time,
     )
     if not all(map(_is_consistent, totals.split())):
         return replace(result, caveats=["the sums of the scores are not finite, or contradict each other"])

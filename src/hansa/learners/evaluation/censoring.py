@@ -15,19 +15,12 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from hansa.core.horizon import CENSORED, COMPETING, EVENT, ROUNDING_ERROR, FollowUp, Horizon
+from hansa.core.horizon import CENSORED, COMPETING, EVENT, ROUNDING_ERROR, Horizon
 from hansa.core.tensor import Array
 
 _CENSORED_WEIGHT: Final = 2.0**-40
-"""A censored person adds nothing to a figure, but a row of weight 0 would be missing from the histogram of all scores.
-Whoever knows her score could then tell that she was censored."""
-
-
-class Cohort(NamedTuple):
-    """Some rows' targets, in the form of :mod:`hansa.core.horizon`, and their sample weights or None."""
-
-    target: Array
-    weights: Array | None
+"""A censored person adds nothing to a figure, but a row of weight 0 would be missing from the histogram of all scores,
+which the server gets first (:mod:`.score_bands`). Whoever knows her score could then tell that she was censored."""
 
 
 class Outcomes(NamedTuple):
@@ -41,53 +34,34 @@ class Outcomes(NamedTuple):
     reaches_horizon: bool
 
 
-def weigh_outcomes(horizon: Horizon, rows: Cohort, whole: Cohort | None = None) -> Outcomes:
-    """Return the outcomes of some rows. If their own follow-up is too short, that of the ``whole`` site gives G.
+def weigh_outcomes(horizon: Horizon, target: Array, sample_weights: Array | None = None) -> Outcomes:
+    """Return the outcomes of some rows, whose targets have the form of :mod:`hansa.core.horizon`.
 
-    >>> outcomes = weigh_outcomes(Horizon(10.0), Cohort(np.array([2.0, -4.0, 6.0, -10.0]), None))
+    >>> outcomes = weigh_outcomes(Horizon(10.0), np.array([2.0, -4.0, 6.0, -10.0]))
     >>> outcomes.events.tolist(), outcomes.weights.round(3).tolist()
     ([1, 0, 1, 0], [1.0, 0.0, 1.5, 1.5])
     """
-    times, endings = _read_in_order(horizon, rows.target)
-    weights = _get_weights(rows)
-
-    chances = _estimate_chances(horizon, rows, times)
-    if chances is None and whole is not None:
-        chances = _estimate_chances(horizon, whole, times)
-    if chances is None:
+    weights = np.ones(len(target)) if sample_weights is None else sample_weights.astype(np.float64)
+    times, endings = horizon.read(target)
+    is_censored = (endings == CENSORED) & (times < 1)
+    if weights[is_censored].any() and not weights[times >= 1].any():
         return Outcomes(np.zeros(len(times), np.int64), weights * _CENSORED_WEIGHT, reaches_horizon=False)
 
-    is_censored = (endings == CENSORED) & (times < 1)
+    # The target holds a competing event's time with a rounding error, which must not put it after a tied censoring.
+    times = times - ROUNDING_ERROR * (endings == COMPETING)
+
+    chances = _estimate_chances(times, is_censored, weights)
     factors = np.where(is_censored, _CENSORED_WEIGHT, 1 / chances)
     return Outcomes((endings == EVENT).astype(np.int64), weights * factors, reaches_horizon=True)
 
 
-def _read_in_order(horizon: Horizon, target: Array) -> FollowUp:
-    """Return the follow-up with each competing event a moment earlier, lest rounding put it after a tied censoring."""
-    times, endings = horizon.read(target)
-    return FollowUp(times - ROUNDING_ERROR * ((endings == COMPETING) & (times < 1)), endings)
-
-
-def _get_weights(cohort: Cohort) -> Array:
-    return np.ones(len(cohort.target)) if cohort.weights is None else cohort.weights.astype(np.float64)
-
-
-def _estimate_chances(horizon: Horizon, cohort: Cohort, at: Array) -> Array | None:
-    """Return a cohort's G at some times; None if it has censored people, and nobody who is followed to the horizon."""
-    times, endings = _read_in_order(horizon, cohort.target)
-    weights = _get_weights(cohort)
-    is_censored = (endings == CENSORED) & (times < 1)
-    if not weights[is_censored].any():
-        return np.ones(len(at))
-    if not weights[times >= 1].any():
-        return None
-
-    # At equal times the events come first, so they are not at risk of being censored then.
-    distinct_times, positions = np.unique(times, return_inverse=True)
+def _estimate_chances(times: Array, is_censored: Array, weights: Array) -> Array:
+    """Return G at each row's time. At equal times the events come first, so they are not at risk of being censored then."""
+    _, positions = np.unique(times, return_inverse=True)
     censored = np.bincount(positions, weights * is_censored)
     leaving = np.bincount(positions, weights)
     staying = leaving[::-1].cumsum()[::-1] - leaving
 
     shares_kept = np.divide(staying, staying + censored, out=np.ones(len(staying)), where=censored > 0)
-    chances: Array = np.append(1.0, shares_kept.cumprod())[np.searchsorted(distinct_times, at)]
+    chances: Array = np.append(1.0, shares_kept.cumprod())[positions]
     return chances

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from hansa.core.assessment import Assessment, Comparison, Source
 from hansa.core.examples import Examples
+from hansa.core.horizon import Horizon
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.learners.evaluation.assessing import assess
@@ -45,7 +46,10 @@ MIN_MINORITY: Final = 5
 
 
 class PairedScores(NamedTuple):
-    """Two models' scores on rows with positive weights, whose persons are numbered from 0 without a gap."""
+    """Two models' scores on rows with positive weights, whose persons are numbered from 0 without a gap.
+
+    With a ``horizon``, the target is whether the event has happened by then, and the weights allow for censoring.
+    """
 
     layout: ScoreLayout
     target: Array
@@ -53,6 +57,7 @@ class PairedScores(NamedTuple):
     persons: Array
     federated: Array
     alone: Array
+    horizon: Horizon | None = None
 
     def select(self, scores: Array) -> ScoredRows:
         """Return the rows with the scores of one of the models."""
@@ -98,6 +103,7 @@ def pair_scores(layout: ScoreLayout, federated_scores: Array, alone_scores: Arra
         persons=np.arange(len(test)) if test.persons is None else np.unique(test.persons, return_inverse=True)[1],
         federated=federated_scores,
         alone=alone_scores,
+        horizon=layout.horizon,
     )
 
 

@@ -141,7 +141,10 @@ def assess_sum(totals: ScoreTotals, offers: Mapping[str, Offer], n_evaluated: in
     if not assessment.by_label:
         caveats += _warn_of_site_effects(assessment, totals.layout, len(offers))
     if len(offers) < n_evaluated:
-        caveats.append(f"it covers {len(offers)} of {n_evaluated} sites, because the others withheld their scores")
+        alternative = "" if totals.layout.horizon is None else ", or follow nobody up to the horizon"
+        caveats.append(
+            f"it covers {len(offers)} of {n_evaluated} sites, because the others withheld their scores{alternative}"
+        )
     if any(offer.form == "coarse" for offer in offers.values()):
         caveats.append("it is approximate, because sites merged neighbouring scores before they sent them")
 

@@ -20,7 +20,7 @@ from hansa.core.examples import UNKNOWN_LABEL, Examples
 from hansa.core.horizon import Horizon
 from hansa.core.study.study import MAX_TARGETS
 from hansa.core.tensor import Array
-from hansa.learners.evaluation.censoring import Cohort, weigh_outcomes
+from hansa.learners.evaluation.censoring import weigh_outcomes
 from hansa.learners.evaluation.intervals import AUC_SUMS, R2_SUMS, sum_auc_design_effect, sum_r2_influences
 from hansa.learners.evaluation.score_grid import MIN_BINS, find_bins, list_tasks
 from hansa.learners.evaluation.within_sites import (
@@ -258,6 +258,11 @@ class ScoreTotals:
         return self.sums[_CORRECTION_SUMS + AUC_SUMS :][:1]
 
     @property
+    def is_follow_up_short(self) -> bool:
+        """Whether these are the totals of a survival model on rows that do not reach its horizon."""
+        return self.layout.horizon is not None and self.unfollowed.item() > 0
+
+    @property
     def concordance_sums(self) -> Array:
         """The terms of a :class:`~.within_sites.WithinSums` for a survival model's C-index; empty for other models."""
         if self.layout.horizon is None:
@@ -292,13 +297,7 @@ class ScoreTotals:
 
 
 def sum_scores(
-    layout: ScoreLayout,
-    target: Array,
-    scores: Array,
-    weights: Array | None = None,
-    persons: Array | None = None,
-    *,
-    whole: Cohort | None = None,
+    layout: ScoreLayout, target: Array, scores: Array, weights: Array | None = None, persons: Array | None = None
 ) -> ScoreTotals:
     """Return the totals of one site's rows.
 
@@ -308,7 +307,6 @@ def sum_scores(
         scores: finite probabilities, of all classes, of the second of two or of each label; or predictions in the shape of ``target``.
         weights: the sample weights. A row of weight 0 counts nowhere.
         persons: each row's person; None if each row is one.
-        whole: all of the site's rows, if these are a subgroup with survival times.
     """
     totals = ScoreTotals.zeros(layout)
     weights = np.ones(len(target)) if weights is None else weights.astype(np.float64)
@@ -337,7 +335,7 @@ def sum_scores(
         times = Horizon(1.0).write(*layout.horizon.read(target))
         totals.concordance_sums[:] = make_concordance_terms(times, scores[:, -1], weights, persons)
 
-        target, weights, reaches_horizon = weigh_outcomes(layout.horizon, Cohort(target, weights), whole)
+        target, weights, reaches_horizon = weigh_outcomes(layout.horizon, target, weights)
         totals.unfollowed[:] = 0 if reaches_horizon else totals.people
 
     if layout.classes:
@@ -358,7 +356,7 @@ def read_outcomes(layout: ScoreLayout, examples: Examples) -> tuple[Array, Array
     if layout.horizon is None:
         return examples.y, examples.weights
 
-    events, weights, _ = weigh_outcomes(layout.horizon, Cohort(examples.y, examples.weights))
+    events, weights, _ = weigh_outcomes(layout.horizon, examples.y, examples.weights)
     return events, weights
 
 

@@ -61,7 +61,9 @@ class SiteTotals:
 
         totals: ScoreTotals | None = self.exact
         form: Literal["exact", "coarse", "withheld"] = "exact"
-        if min_rows > 1 and (checker.rules.scope == "site" or not is_summed):
+        if self.exact.is_follow_up_short:  # these rows have no outcome, so they would hide nobody in a sum or a band
+            totals, form = None, "withheld"
+        elif min_rows > 1 and (checker.rules.scope == "site" or not is_summed):
             totals = coarsen(self.exact, max(min_rows, self.min_people))
             if totals is None:
                 form = "withheld"

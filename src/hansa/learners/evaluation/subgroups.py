@@ -17,7 +17,6 @@ from msgspec import structs
 from hansa.core.assessment import Assessment, Subgroup
 from hansa.core.examples import Examples, Shard, join_examples
 from hansa.core.tensor import Array
-from hansa.learners.evaluation.censoring import Cohort
 from hansa.learners.evaluation.finished_models import Model, predict_rows
 from hansa.learners.evaluation.label_means import average_labels
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
@@ -89,8 +88,7 @@ class GroupedScores:
     def sum_rows(self, mask: Array) -> ScoreTotals:
         """Return the totals of some rows."""
         part = self.examples.subset(mask)
-        whole = Cohort(self.examples.y, self.examples.weights)
-        return sum_scores(self.layout, part.y, self.scores[mask], part.weights, part.persons, whole=whole)
+        return sum_scores(self.layout, part.y, self.scores[mask], part.weights, part.persons)
 
     def count_people(self) -> dict[str, int]:
         """Return the people with each value."""

@@ -116,7 +116,7 @@ class NetworkLearner(RecordsSettings, ABC):
             features=features,
             optimizer=replace(self.optimizer.describe(), keeps_state=self.keep_optimizer),
             settings=read_settings(self, "optimizer", "batch_size", "epochs", "keep_optimizer"),
-            data_options=("weight", "event") if is_survival else ("weight",),
+            data_options=("weight", *self._list_survival_options()),
             uses_dp_sgd=is_private,
             limited_by=limited_by,
         )
@@ -133,6 +133,10 @@ class NetworkLearner(RecordsSettings, ABC):
             has_dp_sgd=self.dp_sgd is not None,
             can_share_noise=True,
         )
+
+    def _list_survival_options(self) -> tuple[str, ...]:
+        """Return the options for survival times that the learner's loss can read."""
+        return ()
 
     def _list_features(self) -> frozenset[Feature]:
         """Return the features without DP-SGD."""

@@ -104,6 +104,9 @@ class Linear(NetworkLearner):
             penalties=_list_penalties(self.l2),
         )
 
+    def _list_survival_options(self) -> tuple[str, ...]:
+        return survival.list_options(self.loss, self.competing_event)
+
     def init(self, rng: Key, example: Examples) -> Params:
         """Return zeros for the features and outputs of ``example``, apart from a survival model's bias."""
         if self.loss != "survival":

@@ -33,7 +33,7 @@ def parse_outcome_column(table: RawTable, options: TableOptions) -> Column | Non
             raise DataError(f"{option}= needs event=, the column that says how each person's follow-up ended")
     if options.competing_value and not (options.event_value and options.horizon):
         raise DataError("competing_value= needs event_value= and horizon=, which say whose risk is predicted by when")
-    if set(map(_normalize, options.competing_value)) & set(map(_normalize, options.event_value)):
+    if set(map(normalize_ending, options.competing_value)) & set(map(normalize_ending, options.event_value)):
         raise DataError("a value cannot be in both event_value and competing_value; remove it from one")
 
     name = options.event or options.exposure
@@ -69,6 +69,8 @@ def combine_outcome(
         times = np.maximum(target.numbers, _EARLIEST_TIME)
         is_competing = np.isin(outcome.strings, _list_spellings(outcome, options.competing_value))
         endings = np.select([_read_events(outcome, options, is_private), is_competing], [EVENT, COMPETING], CENSORED)
+        if options.competing_value and not (is_private or is_competing.any()):
+            _require_single_censoring(outcome, endings, options)
         return replace(target, numbers=Horizon(options.horizon or np.inf).write(times, endings)), weights
 
     exposure = None if outcome.numbers is None else np.asarray(outcome.numbers)
@@ -98,17 +100,24 @@ def find_invalid_follow_up(table: RawTable, options: TableOptions, has_invalid_t
     return is_invalid
 
 
+def _require_single_censoring(column: Column, endings: Array, options: TableOptions) -> None:
+    """Check that a table without a competing event has no value that is probably meant to be one."""
+    censored = {normalize_ending(text) for text in np.asarray(column.strings)[endings == CENSORED].tolist()}
+    if len(censored) > 1:
+        raise DataError(f"column '{options.event}' has several values, but none of competing_value; check its spelling")
+
+
 def _list_spellings(column: Column, values: Collection[str]) -> list[str]:
     """Return the texts in a column that stand for any of some values."""
-    wanted = set(map(_normalize, values))
-    return [text for text in set(column.strings) if _normalize(text) in wanted]
+    wanted = set(map(normalize_ending, values))
+    return [text for text in set(column.strings) if normalize_ending(text) in wanted]
 
 
 def _read_events(column: Column, options: TableOptions, is_private: bool) -> Array:
     """Return whether each row is an event, by ``event_value`` or else by the usual spellings of true and false."""
     cells = list(column.strings)
-    labels = {text: _normalize(text) for text in set(cells)}
-    events = {_normalize(text) for text in options.event_value}
+    labels = {text: normalize_ending(text) for text in set(cells)}
+    events = {normalize_ending(text) for text in options.event_value}
     if not events and not set(labels.values()) <= _INDICATORS.keys():
         raise DataError(
             f"which value of column '{options.event}' is the event? Set event_value to one or more of"
@@ -128,8 +137,9 @@ def _read_events(column: Column, options: TableOptions, is_private: bool) -> Arr
 
 def is_indicator(text: str) -> bool:
     """Return whether a value says by itself whether it is an event."""
-    return _normalize(text) in _INDICATORS
+    return normalize_ending(text) in _INDICATORS
 
 
-def _normalize(text: str) -> str:
+def normalize_ending(text: str) -> str:
+    """Return the form in which a value of the column of events is compared with the options."""
     return text.strip().casefold().removesuffix(".0")
