@@ -187,7 +187,7 @@ def test_frames_with_different_columns_can_be_queried_but_not_trained_on(options
 
 
 @pytest.mark.parametrize("word", ["none", "None", "unknown"])
-def test_a_site_that_has_only_a_placeholder_word_is_told_how_to_keep_it(tmp_path, word):
+def test_a_site_that_has_only_a_placeholder_word_can_keep_it(tmp_path, word):
     path = tmp_path / "site.csv"
     path.write_text(f"age,complication\n50,{word}\n60,{word}\n")
 
@@ -195,7 +195,10 @@ def test_a_site_that_has_only_a_placeholder_word_is_told_how_to_keep_it(tmp_path
         with calling_user_code(FOR_QUERY):
             return hs.data.load(path, **options).raw.get_table()["complication"].to_list()
 
-    with pytest.warns(UserWarning, match="encode=complication"):
-        assert read() == [None, None]
+    if word == "unknown":
+        with pytest.warns(UserWarning, match="encode=complication"):
+            assert read() == [None, None]
+    else:  # "none" may be an answer, so it is never taken for a missing value
+        assert read() == [word, word]
     assert read(encode="complication") == [word, word]
     assert read(na_values=word) == [None, None]

@@ -35,7 +35,7 @@ from tests.generated.pairwise_components import (
 
 APPLIED_BY_SOURCE = """
     rest folder options target party drop encode decimal thousands na_values keep_default_na parse_dates date_format
-    categories drop_first codebook codebook_mismatch threshold positive_class features task standardize header delimiter encoding skiprows event_value x y scale
+    categories drop_first codebook codebook_mismatch threshold positive_class features task standardize header delimiter encoding skiprows event_value horizon x y scale
     shape n_features zero_based sheet value_labels catalog query query_file table split config test_split size channels
     normalize mean std augment transform test_transform classes corrupt tokenizer max_length text label prompt response
     messages format ids person columns tables study

@@ -48,6 +48,8 @@ CASES = {
     "features": {"features": "region,cost"},
     "event": {"target": "cost", "event": "default"},
     "event_value": {"target": "cost", "event": "grade", "event_value": "2"},
+    "horizon": {"target": "cost", "event": "default", "horizon": 3},
+    "competing_value": {"target": "cost", "event": "grade", "event_value": "2", "competing_value": "3", "horizon": 3},
     "exposure": {"target": "grade", "exposure": "cost"},
     "split_by": {"split_by": "group:family"},
     "weight": {"weight": "cost"},

@@ -30,7 +30,7 @@ def describe(plan, parties=3):
 @pytest.mark.parametrize(
     ("words", "plan"),
     [
-        ("Cox", hs.Plan(hs.FederatedGBDT(propose_trees=False), BoostedTrees("cox"), hs.secure_sum())),
+        ("no horizon", hs.Plan(hs.FederatedGBDT(propose_trees=False), BoostedTrees("survival"), hs.secure_sum())),
         (
             "absolute error",
             hs.Plan(hs.FederatedGBDT(propose_trees=False), BoostedTrees("absolute_error"), hs.secure_sum()),

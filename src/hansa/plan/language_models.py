@@ -58,7 +58,8 @@ def find_model_kind(plan: Plan) -> ModelKind:
     if task == "causal_lm" or not all(map(_is_classifier, adapted_models)):
         return ModelKind.LANGUAGE_MODEL
 
-    model = tables["learner"].get("model")
+    learner = tables["learner"]
+    model = learner.get("model") if isinstance(learner, Mapping) else None  # a user's own object has no table
     trains_only_head = get_learner_facts(plan.learner).frozen_base is not None
     needs_arrays = get_capabilities(plan.learner).lazy_data == "unsupported"
     if task in SUPERVISED_TASKS or _is_lora(model) or trains_only_head or needs_arrays or plan.embeddings:

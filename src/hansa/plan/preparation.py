@@ -79,7 +79,7 @@ def check_preparation(protocol: Protocol, preparation: Mapping[str, Any]) -> lis
             errors.append(
                 "[preparation] dates makes sites agree on a column's type, which a vertical plan does not need"
             )
-        elif key in (*MODEL_SETTINGS, "horizon", "competing_value") and is_vertical(protocol):
+        elif key in MODEL_SETTINGS and is_vertical(protocol):
             errors.append(f"[preparation] {key} is for horizontal plans; remove it")
         elif key in MODEL_SETTINGS and not isinstance(value, bool):
             errors.append(f"[preparation] {key} must be true or false, not {value!r}")

@@ -65,6 +65,7 @@ OPTIONS: Final[Mapping[str, Option]] = {
 """The options by their key in ``data_options``."""
 
 SURVIVAL_OPTIONS: Final = ("event", "competing_value")
+"""The options with which a target holds more than a time."""
 TRAINING_OPTIONS: Final = ("weight", "missing", *SURVIVAL_OPTIONS, "split_by", "inputs.model", "inputs.layers")
 """The options of a protocol that passes each party's examples to the learner, and starts from ``get_initial_model``."""
 ALIGNMENT_OPTIONS: Final = ("missing", "inputs.alignment", "inputs.ids", "inputs.columns")

@@ -76,7 +76,7 @@ class LeafTask(SumTask, frozen=True, omit_defaults=True):
         step, hessian_step: the fixed-point units of the gradients and the Hessians, powers of 2.
     """
 
-    tag = "hansa.leaf-task/1"
+    tag = "hansa.leaf-task/2"
     discloses = "the trees: bin edges and leaf values"
 
     number: int
