@@ -174,8 +174,6 @@ def show(name: str) -> Shown:
             "host": hs.data.Columns(hosts),
         }
         earlier = show("secureboost").run if name in PREDICTING else None
-        if name == "scorecard":
-            earlier = _train_on_woe(data)
         model = {} if earlier is None else {"model": earlier}
         plan = hs.Plan(protocol, name=name, inputs={key: f"run:{run.plan.name}" for key, run in model.items()})
         requests = {"guest": [PredictionRequest(1, [["7"]])]} if name == "prediction_service" else None
@@ -185,14 +183,6 @@ def show(name: str) -> Shown:
         plan = hs.Plan(protocol, learner, name=name) if "learner" in protocol.uses else hs.Plan(protocol, name=name)
         return _run(name, plan)
     return Shown(name, plan, run, explanation(plan), plan.protocol.roles(plan.learner, plan.aggregation))
-
-
-def _train_on_woe(data: Mapping[str, hs.data.Dataset | hs.data.FederatedData]) -> hs.Run:
-    """Return the regression on weights of evidence that a scorecard takes as input."""
-    selection = hs.vertical.FeatureSelection(woe_encode=True, bins=4, security_level="toy")
-    columns = hs.simulate(hs.Plan(selection), data)
-    plan = hs.Plan(hs.vertical.MPCRegression(epochs=2), name="regression", inputs={"columns": "run:selection"})
-    return hs.simulate(plan, data, inputs={"columns": columns})
 
 
 def _show_flower() -> Shown:

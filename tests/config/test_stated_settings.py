@@ -92,7 +92,6 @@ PLANS = [
     *(tables(protocol, **others) for protocol in ("secureboost", "mpc_regression") for others in ({}, NUMERIC_GUEST)),
     tables("mpc_regression", None, {"bands": 4, "scorecard": {"pdo": 40}}),
     tables("mpc_regression", None, {"bands": 4, "encryption": "112-bit"}),
-    tables("scorecard", inputs={"model": "run:model"}),
     tables("split_learning"),
     tables("psi", None, {"split": {"test": 0.2}}),
 ]

@@ -55,7 +55,6 @@ def test_diagram_shows_every_message_and_report(name: str, shown: dict[str, Show
         "joint_prediction",
         "online_prediction",
         "prediction_service",
-        "scorecard",
         "unbalanced_psi",
     }
     one_round = ("one_shot", "cross_site", "evaluate", "fleet_statistics", "transfer_learning")

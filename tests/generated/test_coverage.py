@@ -35,7 +35,6 @@ COMPARED_ELSEWHERE = {
     "protocols:fedmd": "distillation/test_distillation.py::test_fedmd_with_one_party_is_local_training",
     "protocols:feddf": "distillation/test_distillation.py::test_feddf_without_distillation_is_fedavg",
     "protocols:one_shot": "distillation/test_distillation.py::test_one_shot_distils_the_mean_logits",
-    "protocols:scorecard": "vertical/scorecard/test_protocol.py::test_points_add_up_to_the_scaled_odds_of_the_regression",
     "protocols:prediction_service": (
         "vertical/inference/test_service.py::test_each_request_matches_batch_inference_in_one_round_trip"
     ),

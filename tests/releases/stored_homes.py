@@ -67,7 +67,7 @@ def check_homes(expected: Table, breaks: Breaks) -> None:
 
 def check_hub(expected: Table, home: str, address: str, breaks: Breaks) -> None:
     """Check the members, the catalogue and the ended runs of the hub that listens on ``address``."""
-    _readdress_homes(address)
+    readdress_homes(address)
 
     with breaks.step(f"{home}: its members"):
         members = {member["name"]: member for member in ask_json("members", "--home", home)}
@@ -213,7 +213,7 @@ def _check_fetch(expected: Table, home: str) -> None:
     require_same(expected["metrics"], list_metrics(hs.read_run(folder).records), "metrics")
 
 
-def _readdress_homes(address: str) -> None:
+def readdress_homes(address: str) -> None:
     """Tell every member the hub's new port, as docs/deploy/backups.md describes it for a hub that has moved."""
     for file in Path().glob("*/**/identity/hub.json"):
         hub = read_json(file)

@@ -76,7 +76,7 @@ GATEWAY: Final = from_site("aiohttp", "uvloop", "joserfc")
 BACKBONES: Final = Need("backbones", ("torch", "transformers"))
 _ACCOUNTANT: Final = from_site("dp_accounting", optional=True)
 
-_WITHOUT_PSI: Final = ("OnlinePrediction", "PredictionService", "Scorecard")
+_WITHOUT_PSI: Final = ("OnlinePrediction", "PredictionService")
 """The vertical protocols that run no private set intersection."""
 _DP_SETTINGS: Final = ("record_level_dp", "dp_sgd")
 """The settings that need the accountant."""

@@ -33,6 +33,7 @@ from hansa.config import built_in_entries
 from hansa.config.built_in_entries import ENTRIES, UNLISTED, Component, Group
 from hansa.config.checkpoints import names as checkpoint_names
 from hansa.errors import ConfigError, nearest
+from hansa.migrations.removed_protocols import REMEDIES
 
 GROUPS: Final[tuple[str, ...]] = get_args(Group)
 
@@ -144,6 +145,9 @@ def find(group: str, name: str) -> Any:
 
 def _describe_unknown_entry(group: str, name: str) -> str:
     """Return the error message for a name that ``group`` lacks."""
+    if group == "protocols" and normalize_name(name) in REMEDIES:
+        return f"no protocol is named {name!r}; {REMEDIES[normalize_name(name)]}"
+
     if ":" in name:  # an import path, which plans do not take here
         hint = f"register your own class with an entry point in the group 'hansa.{group}' of its package"
     else:

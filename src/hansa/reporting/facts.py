@@ -109,6 +109,8 @@ def get_kind(run: SavedRun) -> Kind:
     name, family, _ = look_up("protocols", protocol.get("name"))
     if name == "driver" and not protocol.get("rounds"):  # It only evaluates, or asks queries.
         return _OTHER
+    if name == "scorecard":  # The catalog lacks this protocol, which only a stored run can have.
+        return _BY_FAMILY["Vertical inference"]
     if family:  # Only a built-in protocol has one.
         return _BY_PROTOCOL.get(name) or _BY_FAMILY.get(family, _TRAINING)
     if "learner" in settings or run.number("parameters"):

@@ -48,6 +48,7 @@ def render_scorecard(run: SavedRun) -> Markup:
     if protocol.get("name") == "joint_prediction" and protocol.get("stability"):
         return _render_drift(run)
 
+    # A stored run may have a protocol of that name, with the scale as its own settings.
     scale = protocol if protocol.get("name") == "scorecard" else facts.get_table(protocol, "scorecard")
     cards = _read_cards(run) if scale else []
     if not cards:

@@ -12,6 +12,7 @@ from typing import final
 from hansa.artifacts import model_file, party_states
 from hansa.artifacts.party_states import SavedStates
 from hansa.artifacts.prediction import read_schema
+from hansa.artifacts.run_files import read_text
 from hansa.artifacts.saved_run import read_tail
 from hansa.config.plan_files import content_of
 from hansa.core.initial_model import SCHEME, InitialModel
@@ -22,6 +23,7 @@ from hansa.data import FederatedData
 from hansa.data.signature.alignment import align
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
 from hansa.errors import ConfigError, DataError, ResumeError
+from hansa.migrations.removed_protocols import list_stored_kinds
 from hansa.plan import Plan
 from hansa.simulation.parties import Earlier
 
@@ -228,6 +230,10 @@ def distribute_model(plan: Plan, model: InitialModel, role_data: Mapping[str, Fe
 
 def _read_saved_states(folder: Path) -> SavedStates:
     """Read the parties' final states from a run folder, whose own plan says which classes they have."""
+    stored_kinds = list_stored_kinds(read_text(folder / "plan.toml"))
+    if stored_kinds:
+        return party_states.read(folder, stored_kinds)
+
     earlier_plan = Plan.load(folder / "plan.toml")
     roles = earlier_plan.protocol.roles(earlier_plan.learner, earlier_plan.aggregation).values()
     return party_states.read(folder, [kind for role in roles for kind in role.state_kinds])

@@ -34,7 +34,6 @@ from hansa.vertical.psi.unbalanced import IdLists as IdLists
 from hansa.vertical.psi.unbalanced import UnbalancedPSI as UnbalancedPSI
 from hansa.vertical.scorecard.card import ScorecardPart as ScorecardPart
 from hansa.vertical.scorecard.drift import PopulationStability as PopulationStability
-from hansa.vertical.scorecard.protocol import Scorecard as Scorecard
 from hansa.vertical.secureboost.model import GuestTrees as GuestTrees
 from hansa.vertical.secureboost.model import OwnSplits as OwnSplits
 from hansa.vertical.secureboost.protocol import SecureBoost as SecureBoost

@@ -398,7 +398,6 @@ VERTICAL = {
     "protocols:joint_prediction:label_epsilon": Change(1.0, "privacy statement"),
     "protocols:*:share_reasons": Change(("south",), "messages", given=_serve_scorecard),
     "protocols:joint_prediction:stability": Change(given=_serve_scorecard),
-    "protocols:scorecard:bad_class": Change("no"),
     "protocols:information_value|feature_selection:binning": Change({"c": Binning(cuts=(0.5,))}),
     "protocols:information_value|feature_selection:trend": Change("descending", given={".min_bin_share": 0.1}),
     "protocols:information_value|feature_selection:min_bin_rows": Change(

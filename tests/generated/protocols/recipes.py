@@ -100,9 +100,6 @@ SPECIAL = {
     "mpc_regression": _set("mpc_regression", {"epochs": 3}, tolerance=1e-2),
     "transfer_learning": _set("transfer_learning", tolerance=1e-3),
     "feature_selection": _set("feature_selection", {"align": {"split": {"test": 0.0}}}),
-    "scorecard": _set(
-        "scorecard", {"bad_class": "yes"}, model="woe_regression", guest_data="columns", tolerance=2.0
-    ),  # in points
     "joint_prediction": _set("joint_prediction", model="secureboost"),
     "online_prediction": _set("online_prediction", model="secureboost"),
     "prediction_service": _set("prediction_service", model="secureboost"),
@@ -208,6 +205,7 @@ OPTIONS = {
     ),
     "driver_sums": _set("driver", {"main": small_driver.REFERENCE, "visibility": "sums"}, nodes=3),
     "unbalanced_query": _set("psi", model="unbalanced_psi", input="ids"),
+    "scorecard": _set("mpc_regression", {"epochs": 3, "bands": 4, "scorecard": {"bad_class": "yes"}}, tolerance=2.0),
     "woe_selection": _set("feature_selection", {"woe_encode": True, "bins": 4, "align": {"split": {"test": 0.0}}}),
     "woe_regression": _set(
         "mpc_regression", {"epochs": 3}, model="woe_selection", input="columns", guest_data="columns", tolerance=1e-2

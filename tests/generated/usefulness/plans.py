@@ -24,14 +24,13 @@ class Choices:
     Args:
         settings: the protocol's settings that have no default.
         learner: the model.
-        model, input: the choices whose run is the plan's input, and the name of that input.
+        model: the protocol whose run is the plan's input.
         guest_data: the guest's table.
     """
 
     settings: dict = field(default_factory=dict)
     learner: dict = field(default_factory=lambda: {"name": "softmax"})
     model: str = ""
-    input: str = "model"
     guest_data: str = "customers"
 
 
@@ -51,10 +50,6 @@ CHOICES = {
     "hierarchical": Choices({"edges": 2}),
     "choco": Choices({"codec": {"name": "quantize"}, "gamma": 0.5}),
     "analysis": Choices({"query": {"name": "statistics", "columns": ["x20"]}}),
-    "scorecard": Choices(model="woe_regression"),
-    # These only make the inputs of a scorecard.
-    "woe_regression": Choices({"name": "mpc_regression"}, model="woe_selection", input="columns"),
-    "woe_selection": Choices({"name": "feature_selection", "woe_encode": True}),
 }
 
 
@@ -62,12 +57,8 @@ def get_choices(name):
     return CHOICES.get(name, Choices())
 
 
-def get_protocol_family(name):
-    return get_family(get_choices(name).settings.get("name", name))
-
-
 def list_sites(name):
-    return [GUEST, HOST] if get_protocol_family(name) == "vertical" else list(SITES)
+    return [GUEST, HOST] if get_family(name) == "vertical" else list(SITES)
 
 
 def write_plan(folder, name, model=""):
@@ -78,14 +69,14 @@ def write_plan(folder, name, model=""):
         "protocol": {"name": name, **choices.settings},
     }
     if model:
-        tables["inputs"] = {choices.input: f"run:{model}"}
+        tables["inputs"] = {"model": f"run:{model}"}
 
-    if get_protocol_family(name) == "vertical":
+    if get_family(name) == "vertical":
         tables |= _describe_vertical_data(choices)
     else:
         tables |= {"data": {"source": "csv:sites/*.csv"}, "deployment": {"data": "digits"}}
 
-    if get_protocol_family(name) not in ("vertical", "analytics"):
+    if get_family(name) not in ("vertical", "analytics"):
         tables |= {"target": "digit", "learner": choices.learner, "preparation": {"task": "classification"}}
     if name in ("fedmd", "feddf", "one_shot"):
         tables |= {"simulation": {"public": "csv:public.csv"}, "deployment": {"data": "digits-and-public"}}

@@ -15,14 +15,15 @@ import hansa as hs
 from hansa.config.stability import find_evidence
 from hansa.plan import DataSpec
 from tests.generated.protocols.cluster import CommandFailed, until
+from tests.generated.protocols.recipes import get_family
 from tests.generated.usefulness import tasks
 from tests.generated.usefulness.new_nodes import NewNodes, list_consents
-from tests.generated.usefulness.plans import get_choices, get_protocol_family, list_sites, write_plan
+from tests.generated.usefulness.plans import get_choices, list_sites, write_plan
 from tests.generated.usefulness.tasks import GUEST, HOST, SITES
 
 MARGIN = 0.02
 """By how much a model must beat training alone. It is about two standard errors of an accuracy on the new rows."""
-SPLIT_MODELS = {"secureboost", "vertical_regression", "mpc_regression", "split_learning", "scorecard"}
+SPLIT_MODELS = {"secureboost", "vertical_regression", "mpc_regression", "split_learning"}
 PREDICTIONS = {"joint_prediction", "online_prediction"}
 TABLES = {"psi", "information_value", "joint_correlation", "feature_selection", "analysis"}
 
@@ -183,7 +184,7 @@ def measure(result):
 
 def read_table(result):
     """Return the numbers in the result table of the server or the guest, in an order that no secret decides."""
-    is_vertical = get_protocol_family(result.name) == "vertical"
+    is_vertical = get_family(result.name) == "vertical"
     file = Path(result.get_folder(GUEST), "result-guest.csv" if is_vertical else "result-server.csv")
     numbers = pd.read_csv(file).select_dtypes("number")
     return numbers.sort_values(list(numbers.columns))

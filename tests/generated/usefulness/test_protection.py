@@ -14,9 +14,10 @@ import pytest
 import hansa as hs
 from hansa.config.toml import to_toml
 from tests.generated.protocols.cluster import until
+from tests.generated.protocols.recipes import get_family
 from tests.generated.stable import stable_protocol
 from tests.generated.usefulness import tasks
-from tests.generated.usefulness.plans import NAMES, get_choices, get_protocol_family, list_sites, write_plan
+from tests.generated.usefulness.plans import NAMES, get_choices, list_sites, write_plan
 from tests.generated.usefulness.results import TABLES, NodeRun, check_usefulness, fetch, run_on_nodes
 from tests.generated.usefulness.tasks import GUEST
 
@@ -51,7 +52,7 @@ def submit_and_approve(nodes, name):
 
 
 def check_protection(nodes, name, run):
-    if get_protocol_family(name) == "vertical":
+    if get_family(name) == "vertical":
         statement = hs.read_run(fetch(nodes, GUEST, run)).statement
         assert not [used.name for used in statement.constructions if "Okamoto" in used.name]
         return

@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 
 from hansa.config.stability import find_evidence
+from tests.generated.protocols.recipes import get_family
 from tests.generated.stable import stable_protocol
-from tests.generated.usefulness.plans import NAMES, get_protocol_family
+from tests.generated.usefulness.plans import NAMES
 from tests.generated.usefulness.results import TABLES, check_usefulness, read_table, rehearse, run_on_nodes
 
 pytestmark = pytest.mark.slow
@@ -44,7 +45,7 @@ def test_rehearsal_is_useful_and_a_stable_protocol_needs_no_consent(nodes, name)
 
 # tests/generated/protocols compares the nodes' result of each protocol with its simulation.
 @pytest.mark.essential(keep=["fedavg", "boosting", "secureboost", "mpc_regression", "analysis"])
-@pytest.mark.grid(cover=[lambda name: (get_protocol_family(name), bool(stable_protocol(name)))])
+@pytest.mark.grid(cover=[lambda name: (get_family(name), bool(stable_protocol(name)))])
 @pytest.mark.parametrize("name", NAMES)
 def test_new_nodes_deliver_a_useful_result(nodes, name):
     result = run_on_nodes(nodes, name)

@@ -23,10 +23,10 @@ MODELS = {
     "vertical_regression": [('name = "vertical_regression", security_level = "toy", epochs = 2', "")],
     "network": [('name = "split_learning"', "")],
     "summed_network": [('name = "split_learning", secure_sum = true', "")],
-    "scorecard": [
+    "scorecard": [('name = "mpc_regression", epochs = 6, bands = 4, scorecard = { bad_class = "bad" }', "")],
+    "weights_of_evidence": [
         ('name = "feature_selection", woe_encode = true, security_level = "toy"', ""),
         ('name = "mpc_regression", epochs = 6', "columns"),
-        ('name = "scorecard", bad_class = "bad"', "model"),
     ],
 }
 GUEST_COLUMNS = ["income", "debt", "job"]

@@ -38,6 +38,7 @@ from hansa.deployment.worker.data.binding import PARTY
 from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import ConfigError
 from hansa.migrations.home.node_data import read_as_in_run
+from hansa.migrations.removed_protocols import list_stored_kinds
 from hansa.plan import Plan
 
 _BEST: Final = ".best"
@@ -78,8 +79,11 @@ def tables(home: Path, run: str) -> dict[str, Message]:
     if not frames:
         return {}
 
-    _, roles = _load_accepted_plan(stored)
-    result_types = list_result_messages(roles.values())
+    result_types = list(list_stored_kinds(stored.plan))
+    if not result_types:
+        _, roles = _load_accepted_plan(stored)
+        result_types = list_result_messages(roles.values())
+
     return {party: decode(frame, result_types) for party, frame in frames.items()}
 
 
@@ -146,7 +150,7 @@ def write_personal(home: Path, run: str, folder: Path) -> Path | None:
         HansaError: as for :func:`models`.
     """
     stored = _query_node(home, run)
-    if not stored.role:
+    if not stored.role or list_stored_kinds(stored.plan):  # no removed protocol had personalized models
         return None
 
     with registry.importing_only(stored.code):

@@ -118,9 +118,8 @@ class FeatureSelection(Protocol):
     table ``bins`` has only its prebins and their rows. With it, a positive ``woe`` means more rows of class 1; many
     scorecard tools use the opposite sign.
 
-    A training uses the selection with ``[inputs] columns = "run:NAME"``. :class:`~hansa.vertical.Scorecard` can turn a
-    logistic regression on the weights of evidence into points, if no table has gained or lost rows since. A negative
-    ``coefficient`` there usually means that a feature is collinear with another.
+    A training uses the selection with ``[inputs] columns = "run:NAME"``. In a logistic regression on the weights of
+    evidence, a negative ``coefficient`` usually means that a feature is collinear with another.
 
     >>> import hansa as hs
     >>> ids, x = np.arange(400), np.random.default_rng(0).normal(size=(400, 3))

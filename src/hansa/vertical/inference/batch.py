@@ -113,7 +113,7 @@ class JointPrediction(Protocol):
     """Batch inference: the guest gets predictions from an earlier run's model, each party evaluating its own part.
 
     The plan names the run, as in ``[inputs] model = "run:credit"``, and all hosts of that run take part. If the guest's
-    rows have labels, the run also reports metrics for trees and regressions. A :class:`~hansa.vertical.Scorecard` also
+    rows have labels, the run also reports metrics for trees and regressions. A scorecard also
     gives each row's points and reason codes.
 
     Every node can fetch those metrics. The result's column ``prediction`` is the probability of the second class, and

@@ -124,7 +124,7 @@ class OnlinePrediction(ReviewsIds, Protocol):
     trip to each host.
 
     The plan names the run, as in ``[inputs] model = "run:credit"``, and all hosts of that run take part. A
-    :class:`~hansa.vertical.Scorecard` also gives each row's points and reason codes.
+    scorecard also gives each row's points and reason codes.
 
     *Guarantees*: the predictions equal those of :class:`~hansa.vertical.JointPrediction`.
 

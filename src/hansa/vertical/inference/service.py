@@ -91,7 +91,7 @@ class PredictionService(Protocol):
     The plan names the run, as in ``[inputs] model = "run:credit"``, and all hosts of that run take part. A
     :class:`~hansa.vertical.PredictionRequest` names rows of the guest's table. A :class:`~hansa.vertical.RowRequest` carries
     the guest's values instead, so it can score an applicant who arrived after the start. A host serves its own new rows if
-    its binding has ``on_change = "continue"``. With a :class:`~hansa.vertical.Scorecard`, each answer also has points and
+    its binding has ``on_change = "continue"``. With a scorecard, each answer also has points and
     reason codes.
 
     *Guarantees*:

@@ -21,8 +21,7 @@ constant once, and divides it among the features as evenly as whole numbers allo
 of its points, which fixed point represents exactly. An unrounded score could reveal a host's bins through its fractional
 digits, whereas many combinations of bins have the same whole score.
 
-:mod:`hansa.vertical.scorecard.protocol` calls this module for a finished regression on weights of evidence, and
-:mod:`.points` at the end of a regression on bands.
+:mod:`.points` calls this module at the end of a regression on bands.
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ class PointScale(Message, frozen=True, omit_defaults=True):
     """The guest's message with what a host needs to compute its own points.
 
     Args:
-        model: the digest of the regression that all parties have a part of.
+        model: always empty. The message keeps this field because stored checkpoints may hold it.
         slope: the points per unit of the log odds of class 1; negative if that is the bad class.
         base: the points of a bin whose term is 0.
         remainder: the whole points that this host adds to its features, if the guest has no feature to take them.
@@ -172,7 +171,6 @@ async def agree_on_scale(
     me: Party,
     terms: ModelTerms,
     bad_class: int | None,
-    model: bytes,
     round: int,
     seconds: float,
 ) -> Scale:
@@ -182,14 +180,13 @@ async def agree_on_scale(
         settings: the plan's settings.
         me, terms: this party, and its terms.
         bad_class: the class that lowers the score; None at a host.
-        model: the digest of the regression, which must be the same at all parties.
         round: the number of the masked sum, which no other sum of the run may have.
         seconds: the timeout for each message.
     """
     own = _summarize(settings, terms)
     if bad_class is None:
-        return await _agree_as_host(me, own, model, round, seconds)
-    return await _agree_as_guest(settings, me, own, bad_class, model, round, seconds)
+        return await _agree_as_host(me, own, round, seconds)
+    return await _agree_as_guest(settings, me, own, bad_class, round, seconds)
 
 
 def _summarize(settings: PointSettings, terms: ModelTerms) -> _Summary:
@@ -218,14 +215,12 @@ def _sum_averages(terms: ModelTerms) -> float:
     return float(sum(averages))
 
 
-async def _agree_as_host(me: Party, own: _Summary, model: bytes, round: int, seconds: float) -> Scale:
+async def _agree_as_host(me: Party, own: _Summary, round: int, seconds: float) -> Scale:
     """Add this host's summary to the masked sum, and return the scale with which the guest answers."""
     (guest,) = me.roster["guest"]
     await aggregate_scores(me, np.array(own), round, seconds)
 
     _, scale = await expect(me, PointScale, [guest], seconds)
-    if scale.model != model:
-        raise DataError(f"model mismatch between the guest and '{me.name}'; use the same run for all parties")
     if scale.slope == 0 or not math.isfinite(scale.slope) or not math.isfinite(scale.base):
         raise MessageError(f"malformed scale from '{guest}': expected finite numbers")
     if scale.remainder and not own.n_features:
@@ -235,7 +230,7 @@ async def _agree_as_host(me: Party, own: _Summary, model: bytes, round: int, sec
 
 
 async def _agree_as_guest(
-    settings: PointSettings, me: Party, own: _Summary, bad_class: int, model: bytes, round: int, seconds: float
+    settings: PointSettings, me: Party, own: _Summary, bad_class: int, round: int, seconds: float
 ) -> Scale:
     """Choose the scale from the guest's own summary and the sum of the hosts', and send it to the hosts."""
     hosts = await _receive_host_sums(me, round, seconds)
@@ -252,7 +247,7 @@ async def _agree_as_guest(
     own_remainder = remainder if own.n_features else 0
     host_remainder = remainder - own_remainder
     for position, host in enumerate(me.roster["host"]):
-        message = PointScale(model=model, slope=slope, base=base, remainder=host_remainder if position == 0 else 0)
+        message = PointScale(model=b"", slope=slope, base=base, remainder=host_remainder if position == 0 else 0)
         await me.send(host, message)
 
     host_term_points = slope * hosts.average

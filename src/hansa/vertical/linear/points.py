@@ -1,8 +1,7 @@
 """The conversion of a trained regression on bands into a scorecard.
 
-As in :mod:`hansa.vertical.scorecard.protocol`, the hosts send a masked summary of their terms, and the guest answers with the
-scale. Unlike there, no host sends its score of the
-training rows, from which the guest could solve for their bands. The distribution of the score is that of the held-out rows.
+The hosts send a masked summary of their terms, and the guest answers with the scale. No host sends its score of the training
+rows, from which the guest could solve for their bands. So the distribution of the score is that of the held-out rows.
 
 Each party shapes and rounds its terms before the test rows are scored. The metrics are then those of the final card, and
 no unrounded score leaves a host.
@@ -100,9 +99,8 @@ async def _add_points(
     )
     bad_class = find_bad_class(card, part, train) if train.labelled else None
 
-    # A mask must not be used twice, and the test rows' scores use the last epoch's number. The parties have just
-    # trained the model together, so they need not compare its digest.
-    scale = await agree_on_scale(card, me, terms, bad_class, b"", part.epoch + 1, seconds)
+    # A mask must not be used twice, and the test rows' scores use the last epoch's number.
+    scale = await agree_on_scale(card, me, terms, bad_class, part.epoch + 1, seconds)
     part = convert_to_whole_points(part, terms, scale)
 
     points = PointTerms(

@@ -1,1 +1,1 @@
-"""Credit scorecards: points, reason codes and population stability for a logistic model of weights of evidence."""
+"""Credit scorecards: points, reason codes and population stability for a logistic model on bands."""

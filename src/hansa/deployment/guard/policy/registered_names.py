@@ -12,6 +12,7 @@ from typing import Any
 from hansa.config import registry, schema
 from hansa.deployment.guard.policy.table import ANY, NODE_WIDE, STABLE
 from hansa.errors import nearest
+from hansa.migrations.removed_protocols import REMEDIES
 
 
 def check_policy_table(policy: Mapping[str, Any], note: schema.Note) -> None:
@@ -47,6 +48,10 @@ def _check_policy_names(policy: Mapping[str, Any], place: str, note: schema.Note
             name = entry.get("stage") if isinstance(entry, Mapping) else entry  # a required stage may have bounds
             is_wildcard = name in (ANY, STABLE) and component != "stage"
             if not isinstance(name, str) or is_wildcard:
+                continue
+
+            # The entry of a removed protocol allows nothing, and must not keep an upgraded machine from starting.
+            if group == "protocols" and name in REMEDIES:
                 continue
 
             if name not in registered:

@@ -321,7 +321,7 @@ class Policy:
             covers all other datasets.
 
             It counts each ID that a guest looks up in any ``prediction_service`` run. It refuses the other prediction
-            protocols and ``scorecard``, and does not otherwise cover PSI and training.
+            protocols, and does not otherwise cover PSI and training.
         allow_open_sums: whether a run may show another party this site's own updates or sums, without strong noise of its own.
             The plain mean does, and so do robust rules, FedBuff and the valuation of sites. ``min_parties = 1`` allows that too.
         allow_exact_histograms: whether boosting may show the server exact histograms, from which it can read single people's

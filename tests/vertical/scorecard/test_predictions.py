@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from functools import cache
-from types import SimpleNamespace
 
 import msgspec
 import numpy as np
@@ -16,33 +15,28 @@ from hansa.core.message import decode, encode
 from hansa.core.protocol.role import list_result_messages
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError
-from hansa.simulation import inputs as run_inputs
 from hansa.simulation.simulate import try_simulate
-from hansa.testing import laws
 from hansa.testing.interception import tampered
 from hansa.vertical import (
     PSI,
     Binning,
-    FeatureSelection,
     JointPrediction,
     MPCRegression,
     OnlinePrediction,
     PredictionRequest,
     PredictionService,
     RowRequest,
-    Scorecard,
     Split,
 )
-from hansa.vertical.engine.checkpoint import SavedStates
-from hansa.vertical.engine.masked_scores import HostScores, MaskKey
-from hansa.vertical.scorecard.protocol import PointScale
+from hansa.vertical.linear.point_scale import PointSettings
 from hansa.vertical.scorecard.reasons import HostReasons
-from tests.vertical.feature_selection.bin_tables import KEYS, select_rows
+from tests.vertical.feature_selection.bin_tables import select_rows
 
 pytestmark = pytest.mark.slow
 
 COLUMNS = {"guest": ["age", "income"], "bureau": ["inquiries", "region"], "shop": ["basket"]}
 TRAINING_ROWS = 400
+SCALE = {"points": 500, "odds": 20, "pdo": 40, "reasons": 3}
 
 
 def make_table(rows=560):
@@ -87,39 +81,33 @@ def simulate(protocol, data, asked=None, record=(), **inputs):
     return try_simulate(plan, data, inputs=inputs, asked=asked, record=record)
 
 
-def train(data, **settings):
-    selection = FeatureSelection(
-        woe_encode=True, bins=6, binning={"inquiries": Binning(special=[-9])}, **KEYS, **settings
+def train(data, bad_class=None, **settings):
+    scale = PointSettings(**SCALE, bad_class=bad_class)
+    return simulate(
+        MPCRegression(bands=6, binning={"inquiries": Binning(special=[-9])}, scorecard=scale, **settings), data
     )
-    columns = simulate(selection, data).raise_if_failed()
-    return simulate(MPCRegression(), data, columns=columns).raise_if_failed()
-
-
-@cache
-def get_model():
-    return train(load_history())
 
 
 @cache
 def get_card():
-    return simulate(
-        Scorecard(points=500, odds=20, pdo=40, reasons=3), load_history(), model=get_model()
-    ).raise_if_failed()
+    return train(load_history()).raise_if_failed()
 
 
-def look_up(rows, column="points", run=None):
-    """Return each row's entry for every feature, found by the labels in the parties' tables, and each feature's largest."""
-    card = pd.concat([result.to_pandas() for result in (run or get_card()).results.values()])
+def look_up(rows, column="points"):
+    """Return each row's entry for every feature, found by the labels in the parties' tables."""
+    card = pd.concat([get_card().results[party].to_pandas() for party in COLUMNS])
+    card["position"] = np.arange(len(card))
+
     entries = pd.DataFrame(np.nan, index=rows.id, columns=card.feature.unique())
     for name, bins in card.groupby("feature"):
         for label, entry in zip(bins.bin, bins[column], strict=True):
             entries.loc[select_rows(rows[name], label, " ".join(bins.bin)).to_numpy(), name] = entry
-    return entries, card.groupby("feature")[column].max()
+    return entries
 
 
 def list_reasons(rows, sharing):
-    averages = look_up(HISTORY[:TRAINING_ROWS])[0].mean()
-    return name_largest(averages - look_up(rows)[0], sharing)
+    averages = look_up(HISTORY[:TRAINING_ROWS]).mean()
+    return name_largest(averages - look_up(rows), sharing)
 
 
 def name_largest(shortfalls, sharing=()):
@@ -150,16 +138,12 @@ def scale_odds(risk):
     return 500 + 40 * np.log2((1 - risk) / risk / 20)
 
 
-def test_points_add_up_to_the_scaled_odds_of_the_regression():
-    plain = simulate(JointPrediction(), load(NEW), model=get_model()).raise_if_failed().results["guest"].to_pandas()
+def test_points_add_up_to_the_scaled_odds():
     scored = simulate(JointPrediction(), load(NEW), model=get_card()).raise_if_failed().results["guest"].to_pandas()
 
     assert scored.points.dtype == np.int64
-    assert scored.points.tolist() == look_up(NEW)[0].sum(axis=1, skipna=False).tolist()
+    assert scored.points.tolist() == look_up(NEW).sum(axis=1, skipna=False).tolist()
     np.testing.assert_allclose(scored.points, scale_odds(scored.prediction))
-
-    # Rounding moves each of five features by up to half a point, and the constant makes up for their average.
-    np.testing.assert_allclose(scored.points, scale_odds(plain.prediction), atol=4)
 
 
 @pytest.mark.parametrize("sharing", [(), ("bureau",), ("shop", "bureau")], ids=str)
@@ -167,7 +151,7 @@ def test_every_kind_of_prediction_gives_the_largest_shortfalls(sharing, monkeypa
     monkeypatch.setattr("hansa.vertical.inference.batch.BATCH", 25)
     data = load(NEW, hosts=TABLE[:-1])  # the hosts lack the last applicant
     expected = list_reasons(NEW[:-1], sharing)
-    points = look_up(NEW[:-1])[0].sum(axis=1)
+    points = look_up(NEW[:-1]).sum(axis=1)
 
     for protocol in (JointPrediction, OnlinePrediction):
         run = simulate(protocol(share_reasons=sharing), data, model=get_card(), record=("guest",)).raise_if_failed()
@@ -214,8 +198,7 @@ def test_a_scorecard_follows_the_cohort_and_variables_of_its_plans():
             plan = hs.Plan(protocol, inputs=dict.fromkeys(inputs, "run:earlier"), **study)
             return hs.simulate(plan, data, inputs=inputs)
 
-        columns = run(FeatureSelection(woe_encode=True, bins=4, **KEYS), data, study)
-        card = run(Scorecard(), data, study, model=run(MPCRegression(), data, study, columns=columns))
+        card = run(MPCRegression(bands=4, scorecard=PointSettings()), data, study)
         return run(JointPrediction(), new, {}, model=card).results["guest"].to_pandas().points
 
     def load_tables(guest, bureau, extra=(), **options):
@@ -238,7 +221,7 @@ def test_new_categories_and_gaps_get_their_own_bins(monkeypatch):
     rows = NEW[:4].assign(region=["north", "atlantis", None, "south"], income=[np.nan, 2500, 3000, 3500])
     run = simulate(JointPrediction(stability=True), load(rows, hosts=rows), model=get_card()).raise_if_failed()
 
-    points, _ = look_up(rows)
+    points = look_up(rows)
     np.testing.assert_allclose(run.results["guest"].to_pandas().points, points.sum(axis=1, skipna=False), atol=1e-6)
     shifts = run.results["bureau"].to_pandas("shifts").query("feature == 'region'").set_index("bin")
     assert shifts.rows[["other", "missing"]].tolist() == [1, 1]
@@ -248,36 +231,34 @@ def test_new_categories_and_gaps_get_their_own_bins(monkeypatch):
 
 def test_stability_of_held_out_and_new_rows():
     new_run = simulate(JointPrediction(stability=True), load(NEW), model=get_card()).raise_if_failed()
-    training = look_up(HISTORY[:TRAINING_ROWS])[0].sum(axis=1)
-    training_bins, _ = look_up(HISTORY[:TRAINING_ROWS], "woe")
-    cuts = [-np.inf, *training.quantile(np.arange(1, 10) / 10).round(), np.inf]
+    training_bins = look_up(HISTORY[:TRAINING_ROWS], "position")
 
-    held_out = [result.to_pandas("stability") for result in get_card().results.values()]
-    new = [
-        new_run.results["guest"].to_pandas("stability"),
-        *(new_run.results[host].to_pandas() for host in ("bureau", "shop")),
-    ]
-    for rows, tables in ((HISTORY[TRAINING_ROWS:], held_out), (NEW, new)):
-        indices = pd.concat(tables).set_index("feature").stability_index
-        bins, _ = look_up(rows, "woe")
-        expected = {name: compute_index(training_bins[name], bins[name]) for name in bins}
-        scores = look_up(rows)[0].sum(axis=1)
-        expected["(score)"] = compute_index(pd.cut(training, cuts, right=False), pd.cut(scores, cuts, right=False))
-        assert indices.to_dict() == pytest.approx(expected)
-        assert indices["basket"] > 0.25
+    def compute_indices(rows):
+        bins = look_up(rows, "position")
+        return {name: compute_index(training_bins[name], bins[name]) for name in bins}
 
-    bands = get_card().results["guest"].to_pandas("bands")
-    bad_rates = HISTORY.bad[:TRAINING_ROWS].groupby(pd.cut(training, cuts, right=False).to_numpy()).mean()
-    np.testing.assert_allclose(bands.bad_rate, bad_rates)
-    assert get_card().metrics["score_stability_index"] == held_out[0].set_index("feature").stability_index["(score)"]
+    def read_indices(tables):
+        return pd.concat(tables).set_index("feature").stability_index.to_dict()
+
+    held_out = read_indices([get_card().results[party].to_pandas("stability") for party in COLUMNS])
+    assert held_out == pytest.approx(compute_indices(HISTORY[TRAINING_ROWS:]))
+
+    # The guest has seen the scores of the held-out rows only, so new scores are compared with those.
+    held_out_scores, new_scores = (look_up(rows).sum(axis=1) for rows in (HISTORY[TRAINING_ROWS:], NEW))
+    cuts = [-np.inf, *held_out_scores.quantile(np.arange(1, 10) / 10).round(), np.inf]
+    score_index = compute_index(pd.cut(held_out_scores, cuts, right=False), pd.cut(new_scores, cuts, right=False))
+
+    host_tables = [new_run.results[host].to_pandas() for host in ("bureau", "shop")]
+    new = read_indices([new_run.results["guest"].to_pandas("stability"), *host_tables])
+    assert new == pytest.approx({**compute_indices(NEW), "(score)": score_index})
+    assert held_out["basket"] > 0.25 and new["basket"] > 0.25
 
 
 @pytest.mark.parametrize("split", [None, Split(folds=4, fold=1, stratify=True)], ids=["default", "fold"])
 def test_held_out_rows_are_those_of_the_training(split):
     data = load(HISTORY.drop(columns="sample").assign(sample=1), target="bad", drop="sample")
-    model = train(data, align=PSI(split=split))
-    card = simulate(Scorecard(), data, model=model).raise_if_failed().results["bureau"]
-    n_test = model.results["bureau"].alignment.is_test.array.sum()
+    card = train(data, align=PSI(split=split)).raise_if_failed().results["bureau"]
+    n_test = card.alignment.is_test.array.sum()
 
     shifts = card.to_pandas("shifts")
     assert shifts.training_rows.tolist() == card.to_pandas().rows.tolist()
@@ -286,62 +267,25 @@ def test_held_out_rows_are_those_of_the_training(split):
 
 def test_good_rows_score_high_whatever_the_classes_are_called():
     data = load_history(HISTORY.assign(bad=HISTORY.bad.map({0: "good", 1: "bad"})))
-    model = train(data)
-    assert "bad_class" in str(simulate(Scorecard(), data, model=model).error)
-    assert "bad_class" in str(simulate(Scorecard(bad_class="late"), data, model=model).error)
+    assert "bad_class" in str(train(data).error)
+    assert "bad_class" in str(train(data, bad_class="late").error)
 
-    card = simulate(Scorecard(points=500, odds=20, pdo=40, reasons=3, bad_class="bad"), data, model=model)
+    card = train(data, bad_class="bad")
     frame = simulate(OnlinePrediction(), load(NEW), model=card).raise_if_failed().results["guest"].to_pandas()
     np.testing.assert_allclose(
         frame.points, 500 + 40 * np.log2(frame.prediction_good / (1 - frame.prediction_good) / 20)
     )
-    np.testing.assert_allclose(frame.points, look_up(NEW)[0].sum(axis=1), atol=1.0)
-
-
-def test_a_stored_card_keeps_its_unrounded_points_and_its_reasons_from_the_best_bins():
-    parts = {
-        party: msgspec.structs.replace(card, model=get_model().results[party], reasons_from="best", woe=None)
-        for party, card in get_card().results.items()
-    }
-    points, best = look_up(NEW, run=SimpleNamespace(results=parts))
-    joint = msgspec.structs.replace(
-        parts["guest"].joint, best_host_points=best[COLUMNS["bureau"] + COLUMNS["shop"]].sum()
-    )
-    parts["guest"] = msgspec.structs.replace(parts["guest"], joint=joint)
-
-    plain, scored = (
-        simulate(JointPrediction(), load(NEW), model=model).raise_if_failed().results["guest"].to_pandas()
-        for model in (get_model(), run_inputs.SavedStates(parts))
-    )
-    np.testing.assert_allclose(scored.points, scale_odds(plain.prediction))
-    assert read_reasons(scored) == name_largest(best - points)
-
-
-def test_a_card_keeps_the_weights_of_evidence_and_its_hosts_send_only_whole_points():
-    card = simulate(Scorecard(), load_history(), record=("guest",), model=get_model()).raise_if_failed()
-    for party, part in get_model().results.items():
-        woe = np.concatenate([feature.woe.array for feature in part.trained_on.bins])
-        np.testing.assert_array_equal(card.results[party].to_pandas().woe, woe)
-
-    sent = [message.scores.array for message in card.view("guest").of(HostScores) if message.scores.shape == (500,)]
-    assert len(sent) == 2 and not (sum(sent) % 2**32).any()
+    np.testing.assert_allclose(frame.points, look_up(NEW).sum(axis=1), atol=1.0)
 
 
 def test_unsuitable_inputs_are_errors():
-    complete = load(HISTORY, hosts=TABLE.fillna(0), target="bad", drop="sample")
-    unbinned = simulate(MPCRegression(epochs=1), complete)
-    assert "woe_encode" in str(simulate(Scorecard(), complete, model=unbinned).error)
-    assert "other ids" in str(simulate(Scorecard(), load_history(HISTORY[1:]), model=get_model()).error)
-    assert "no part of a regression" in str(simulate(Scorecard(), load_history(), model=get_card()).error)
-
-    assert "stability" in str(simulate(JointPrediction(stability=True), load(NEW), model=get_model()).error)
-    assert "share_reasons" in str(
-        simulate(OnlinePrediction(share_reasons=["shop"]), load(NEW), model=get_model()).error
-    )
+    regression = simulate(MPCRegression(bands=4, epochs=1), load_history()).raise_if_failed()
+    assert "stability" in str(simulate(JointPrediction(stability=True), load(NEW), model=regression).error)
+    assert "share_reasons" in str(simulate(OnlinePrediction(share_reasons=["shop"]), load(NEW), model=regression).error)
     assert "'mall'" in str(simulate(OnlinePrediction(share_reasons=["mall"]), load(NEW), model=get_card()).error)
     for setting in ("odds", "pdo"):
         with pytest.raises(ConfigError, match=setting):
-            Scorecard(**{setting: 0})
+            PointSettings(**{setting: 0})
 
 
 @pytest.mark.parametrize(
@@ -355,15 +299,6 @@ def test_malformed_reasons_are_rejected(damage):
 
     protocol = tampered(OnlinePrediction(share_reasons=["bureau"]), corrupt)
     assert "malformed reasons" in str(simulate(protocol, load(NEW), model=get_card()).error)
-
-
-def test_conformance():
-    plan = hs.Plan(Scorecard(deadline=20.0), inputs={"model": "run:model"})
-    inputs = {"model": get_model()}
-    received = {"guest": {SavedStates, HostScores}, "host": {SavedStates, MaskKey, PointScale}}
-    laws.discloses_only(plan, load_history(), received, inputs=inputs)
-    laws.survives_state_loss(plan, load_history(), inputs=inputs)
-    laws.never_deadlocks(plan, load_history(), examples=5, inputs=inputs)
 
 
 def test_a_node_decodes_the_scores_among_the_results_of_its_roles():
