@@ -145,7 +145,7 @@ def find(group: str, name: str) -> Any:
 
 def _describe_unknown_entry(group: str, name: str) -> str:
     """Return the error message for a name that ``group`` lacks."""
-    if group == "protocols" and normalize_name(name) in REMEDIES:
+    if is_removed(group, name):
         return f"no protocol is named {name!r}; {REMEDIES[normalize_name(name)]}"
 
     if ":" in name:  # an import path, which plans do not take here
@@ -230,6 +230,11 @@ def may_find(group: str, name: str) -> bool:
 def is_built_in(group: str, name: str) -> bool:
     """Return whether ``name`` is an entry of Hansa itself."""
     return normalize_name(name) in BUILT_IN[group] or name in UNLISTED.get(group, {})
+
+
+def is_removed(group: str, name: str) -> bool:
+    """Return whether ``name`` is an entry that Hansa no longer has."""
+    return group == "protocols" and normalize_name(name) in REMEDIES
 
 
 @cache

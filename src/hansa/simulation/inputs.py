@@ -23,7 +23,7 @@ from hansa.data import FederatedData
 from hansa.data.signature.alignment import align
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
 from hansa.errors import ConfigError, DataError, ResumeError
-from hansa.migrations.removed_protocols import list_stored_kinds
+from hansa.migrations.removed_states import list_stored_kinds
 from hansa.plan import Plan
 from hansa.simulation.parties import Earlier
 

@@ -38,7 +38,7 @@ from hansa.deployment.worker.data.binding import PARTY
 from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import ConfigError
 from hansa.migrations.home.node_data import read_as_in_run
-from hansa.migrations.removed_protocols import list_stored_kinds
+from hansa.migrations.removed_states import list_stored_kinds
 from hansa.plan import Plan
 
 _BEST: Final = ".best"

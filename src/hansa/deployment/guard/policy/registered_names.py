@@ -12,7 +12,6 @@ from typing import Any
 from hansa.config import registry, schema
 from hansa.deployment.guard.policy.table import ANY, NODE_WIDE, STABLE
 from hansa.errors import nearest
-from hansa.migrations.removed_protocols import REMEDIES
 
 
 def check_policy_table(policy: Mapping[str, Any], note: schema.Note) -> None:
@@ -51,7 +50,7 @@ def _check_policy_names(policy: Mapping[str, Any], place: str, note: schema.Note
                 continue
 
             # The entry of a removed protocol allows nothing, and must not keep an upgraded machine from starting.
-            if group == "protocols" and name in REMEDIES:
+            if registry.is_removed(group, name):
                 continue
 
             if name not in registered:
