@@ -33,6 +33,7 @@ from hansa.config import built_in_entries
 from hansa.config.built_in_entries import ENTRIES, UNLISTED, Component, Group
 from hansa.config.checkpoints import names as checkpoint_names
 from hansa.errors import ConfigError, nearest
+from hansa.migrations.removed_protocols import REMEDIES
 
 GROUPS: Final[tuple[str, ...]] = get_args(Group)
 
@@ -144,6 +145,9 @@ def find(group: str, name: str) -> Any:
 
 def _describe_unknown_entry(group: str, name: str) -> str:
     """Return the error message for a name that ``group`` lacks."""
+    if is_removed(group, name):
+        return f"no protocol is named {name!r}; {REMEDIES[normalize_name(name)]}"
+
     if ":" in name:  # an import path, which plans do not take here
         hint = f"register your own class with an entry point in the group 'hansa.{group}' of its package"
     else:
@@ -226,6 +230,11 @@ def may_find(group: str, name: str) -> bool:
 def is_built_in(group: str, name: str) -> bool:
     """Return whether ``name`` is an entry of Hansa itself."""
     return normalize_name(name) in BUILT_IN[group] or name in UNLISTED.get(group, {})
+
+
+def is_removed(group: str, name: str) -> bool:
+    """Return whether ``name`` is an entry that Hansa no longer has."""
+    return group == "protocols" and normalize_name(name) in REMEDIES
 
 
 @cache

@@ -49,6 +49,10 @@ def _check_policy_names(policy: Mapping[str, Any], place: str, note: schema.Note
             if not isinstance(name, str) or is_wildcard:
                 continue
 
+            # The entry of a removed protocol allows nothing, and must not keep an upgraded machine from starting.
+            if registry.is_removed(group, name):
+                continue
+
             if name not in registered:
                 note(f"{place}.{setting}", f"no {component} is named {name!r}; {registry.suggest(group, name)}")
             elif setting == "require_stages" and isinstance(entry, Mapping):
