@@ -378,7 +378,7 @@ def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> li
         note = "" if has_fixed_rate else "each party calibrates its noise to its number of examples"
         epsilon = allowance.epsilon
         claim = structs.replace(claim, epsilon=epsilon, delta=allowance.delta, budget=epsilon, note=note)
-        return [restate_for_shared_noise(claim, plan, sizes) if allowance.shares_noise else claim]
+        return [restate_for_shared_noise(claim, plan) if allowance.shares_noise else claim]
 
     releases = list_example_events(learner, sizes)
     if not releases:

@@ -6,30 +6,26 @@ the shares of the honest sites add up to that noise.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection
 from typing import Any, Final
 
 from msgspec import structs
 
 from hansa.core.capabilities import get_learner_facts, get_stage_facts
-from hansa.core.learner import example_release
 from hansa.core.pipeline import stages
 from hansa.core.privacy.claim import DPClaim
-from hansa.core.privacy.events import DPSGDEvent, GaussianEvent, SelfComposed
 from hansa.core.protocol import Aggregation, get_protocol_facts
 from hansa.core.terms import PartyShare
 from hansa.crypto.secagg.thresholds import count_corrupt
-from hansa.errors import ConfigError, MissingExtra
+from hansa.errors import ConfigError
 from hansa.plan import Plan
-from hansa.privacy.accountant import account
-from hansa.privacy.budget_shares import calibrate_share
-from hansa.privacy.opacus_config import TrainsWithOpacus
 
 MIN_SITES: Final = 2
 _DEFAULT_COLLUDING_FRACTION: Final = 0.2
 """That of ``secure_sum``, for a plan whose updates have no secure sum."""
-_NAMED_PEERS: Final = "A node prevents invented sites by naming its peers in its policy"
+_INVENTED_SITES: Final = (
+    "If the hub invents the other sites, no useful ε is left. A node prevents that by naming its peers in its policy"
+)
+"""It gives no figure, because such a hub also chooses the sites' mean size, and with it the sampling rate and the noise."""
 
 
 def count_honest_sites(sites: int, aggregation: Aggregation[Any, Any]) -> int:
@@ -77,16 +73,13 @@ def check_shared_noise(plan: Plan) -> None:
         raise ConfigError(f'privacy: with noise = "shared", {obstacle}, or remove the setting noise')
 
 
-def restate_for_shared_noise(claim: DPClaim, plan: Plan, sizes: Collection[int]) -> DPClaim:
-    """Return the claim of DP-SGD under a budget, with what shared noise assumes.
-
-    ``sizes`` has each site's number of training examples, if they are known.
-    """
+def restate_for_shared_noise(claim: DPClaim, plan: Plan) -> DPClaim:
+    """Return the claim of DP-SGD under a budget, with what shared noise assumes."""
     sites = plan.protocol.terms().cohort
     if sites is None or isinstance(sites, PartyShare):
         trust = (
             "the other sites are real and add their shares of the noise, except for the colluders that the secure sum"
-            f" tolerates, which are at least one. {_NAMED_PEERS}"
+            f" tolerates, which are at least one. {_INVENTED_SITES}"
         )
     elif (honest := count_honest_sites(sites, plan.aggregation)) == 1:
         note = "each of these few sites adds all of the noise, so sharing it gains nothing"
@@ -94,7 +87,7 @@ def restate_for_shared_noise(claim: DPClaim, plan: Plan, sizes: Collection[int])
     else:
         trust = (
             f"at least {honest} of the {sites} sites are real, add their shares of the noise and keep them secret; the hub may"
-            f" collude with the other {sites - honest}. {_NAMED_PEERS}{_describe_own_share(claim, plan, honest, sizes)}"
+            f" collude with the other {sites - honest}. {_INVENTED_SITES}"
         )
 
     return structs.replace(
@@ -104,41 +97,3 @@ def restate_for_shared_noise(claim: DPClaim, plan: Plan, sizes: Collection[int])
         assumptions=(trust, *claim.assumptions),
         note="",
     )
-
-
-def _describe_own_share(claim: DPClaim, plan: Plan, honest: int, sizes: Collection[int]) -> str:
-    """Return a further sentence on the epsilon that is left if all other sites are invented or collude."""
-    assert claim.epsilon is not None
-    setup_share = plan.privacy.setup_share if plan.private_setup is not None else 0.0  # type: ignore[union-attr]
-    evaluation = get_protocol_facts(plan.protocol).noised_evaluation
-    evaluation_share = 0.0 if evaluation is None else evaluation.release.share
-
-    # A release's part of the budget is proportional to 1 / multiplier^2, so with 1 / honest of the variance it grows by the factor
-    # honest. The setup's part stays the same, because each site adds all of that noise.
-    whole_multiplier = calibrate_share(claim.epsilon, claim.delta, 1.0)
-    further_share = setup_share + honest * evaluation_share
-    further = whole_multiplier / math.sqrt(further_share) if further_share else None
-
-    try:
-        event = _find_event(plan, sizes)
-        if event is None:
-            training_share = honest * (1 - setup_share - evaluation_share)
-            alone = account(GaussianEvent(whole_multiplier / math.sqrt(training_share)), claim.delta, further=further)
-            caveat = " with full batches, and can give more with sampled ones"
-        else:
-            own_share = DPSGDEvent(event.multiplier / math.sqrt(honest), event.probability, event.steps)
-            alone = account(SelfComposed(own_share, claim.rounds or 1), claim.delta, further=further)
-            caveat = ""
-    except MissingExtra:
-        return ""
-
-    return f". A site's own share alone gives ε = {alone.epsilon:.3g}{caveat}"
-
-
-def _find_event(plan: Plan, sizes: Collection[int]) -> DPSGDEvent | None:
-    """Return the steps of one round; None if they depend on the sites' sizes, and those are unknown."""
-    if isinstance(plan.learner, TrainsWithOpacus):
-        return example_release(plan.learner, 1)
-    if not sizes:
-        return None
-    return example_release(plan.learner, max(1, math.ceil(sum(sizes) / len(sizes))))

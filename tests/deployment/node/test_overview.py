@@ -63,6 +63,14 @@ def test_first_screen_explains_epsilon(tmp_path):
     assert "known to be in the data, ε is at most 6.72" in " ".join(map(flatten, overview))
 
 
+@pytest.mark.parametrize(("noise", "bound"), [("own", "can reach the sum"), ("shared", "can exceed the sum")])
+def test_first_screen_says_what_holds_for_a_person_at_several_sites(tmp_path, noise, bound):
+    privacy = f'[privacy]\nepsilon = 3.0\nunit = "example"\nnoise = "{noise}"\n'
+    overview, _ = review(parse(tmp_path, FEDAVG + privacy).for_parties(4))
+
+    assert f"records at several sites, ε {bound}" in " ".join(map(flatten, overview))
+
+
 def read_risk(declared, **roles):
     facts = replace_struct(make_facts(DATA), roles=roles)
     overview, _ = split_review(PendingRun("r", "trial", "ada", "hearts", "", statement=declared, facts=facts))

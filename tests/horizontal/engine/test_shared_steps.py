@@ -5,7 +5,6 @@ import threading
 from dataclasses import replace
 from itertools import product
 
-import dp_accounting as dp
 import msgspec
 import numpy as np
 import pytest
@@ -137,17 +136,13 @@ def test_evaluation_shares_its_noise_too():
     assert total_widths["shared"] < 0.6 * total_widths["own"]
 
 
-@pytest.mark.slow
-def test_claim_states_the_epsilon_of_one_share():
-    (claim,) = list_claims(make_plan(10, rounds=3), 10, [50] * 10)
-    event = make_plan(10, rounds=3).learner.privacy_event(50)
-    step = dp.PoissonSampledDpEvent(0.2, dp.GaussianDpEvent(event.multiplier / 8**0.5))
-    evaluation = dp.GaussianDpEvent(float(re.search(r"noise multiplier ([\d.]+)", claim.note)[1]) / 8**0.5)
-    alone = dp.pld.PLDAccountant().compose(dp.SelfComposedDpEvent(step, 15)).compose(evaluation).get_epsilon(1e-5)
+@pytest.mark.parametrize("sizes", [[], [50] * 10], ids=["unknown sizes", "known sizes"])
+def test_claim_gives_no_epsilon_against_a_hub_that_invents_sites(sizes):
+    (claim,) = list_claims(make_plan(10, rounds=3), 10, sizes)
 
     trust, *_ = claim.assumptions
-    assert "at least 8 of the 10 sites" in trust
-    assert float(trust.rpartition("ε = ")[2]) == pytest.approx(alone, rel=0.01)
+    assert "at least 8 of the 10 sites" in trust and "no useful ε is left" in trust
+    assert re.findall(r"\d+", trust) == ["8", "10", "2"]
 
 
 def test_only_shared_noise_appears_in_a_plans_text():

@@ -95,8 +95,19 @@ def explain_epsilons(statement: Statement, facts: RunFacts) -> Iterator[Item]:
 
         meaning = _explain_epsilon(claim, claim.epsilon, contributor)
         if claim.unit == "example":
-            meaning += " A person who has records at two sites is counted at each."
+            meaning += f" {_explain_several_sites(claim)}"
         yield Item("What ε means", meaning)
+
+
+def _explain_several_sites(claim: DPClaim) -> str:
+    """Say what a claim for one record means for a person who has a record at each of several sites.
+
+    If each site adds all of the noise, the sites' releases compose. Otherwise the person's records add up under one noise,
+    and only group privacy bounds the loss.
+    """
+    if claim.noise_source in ("learner", "sender"):
+        return "For a person with records at several sites, ε can reach the sum over those sites."
+    return "For a person with records at several sites, ε can exceed the sum over those sites."
 
 
 def _describe_threats(statement: Statement) -> Iterator[Item]:
