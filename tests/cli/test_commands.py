@@ -23,7 +23,7 @@ from hansa.cli.app import PANELS
 from hansa.core.tensor import Tensor
 from hansa.deployment.node import predictions
 from hansa.monitoring import RoundRecord, Tracker
-from hansa.vertical import PredictionAnswer, RowAnswer
+from hansa.vertical import PredictionAnswer, RowAnswer, ScorecardAnswer
 from tests.cli.invocation import ran
 
 VALID_PLAN = Path(__file__).with_name("good.toml")
@@ -506,6 +506,16 @@ def test_predict_sends_an_applicants_values(capfd, monkeypatch):
     assert json.loads(ran(capfd, *command, "note=a=b", "--json", code=1))["missing_at"] == {"eve": ["shop"]}
     for wrong in (("note",), ("income=3",), ("note=", "--id", "ada")):
         ran(capfd, *command, *wrong, code=2)
+
+
+def test_predict_shows_a_silent_hosts_shortfall_beside_the_reasons(capfd, monkeypatch):
+    risk, points, shortfall = (Tensor(np.array([value])) for value in (0.25, 512.0, 23.44))
+    answer = ScorecardAnswer(1, risk, points=points, reasons=[["debt", "age"]], shortfalls={"bureau": shortfall})
+    monkeypatch.setattr(predictions, "predict", lambda *_: answer)
+
+    command = ("predict", "ab12", "--home", "bank", "--id", "ada")
+    assert ran(capfd, *command) == "ada: 0.25, 512 points, reasons: debt; age, shortfall at bureau: 23.4\n"
+    assert json.loads(ran(capfd, *command, "--json"))["scores"]["ada"]["shortfalls"] == {"bureau": 23.44}
 
 
 def test_predict_queries_service(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:

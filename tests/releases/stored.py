@@ -60,8 +60,22 @@ def _check_command(words: list[str], answer: Any) -> None:
     elif words[0] in ("tune", "grid"):
         for status in Path(words[-1]).rglob("status.json"):
             require_same(0, hs.read_run(status.parent).unread, "unread lines")
+    elif words[:2] == ["predict", "runs/scorecard"]:
+        _check_scores(answer, ask_json(*words), host="shop")
     else:
         require_same(answer, ask_json(*words))
+
+
+def _check_scores(recorded: Table, found: Table, host: str) -> None:
+    """Compare a card's answers. A release ranked the host's total among the reasons, and today it stands beside them."""
+    columns = [name for name in recorded if name.startswith("reason_")]
+    require_same({name: values for name, values in recorded.items() if name not in columns}, found)
+
+    for row, shortfall in enumerate(found[f"shortfall_{host}"]):
+        recorded_reasons = [recorded[name][row] for name in columns]
+        named = [reason for reason in recorded_reasons if reason not in (host, "")]
+        require_same(named, [found[name][row] for name in columns if found[name][row]], f"reasons[{row}]")
+        require_same(host in recorded_reasons, shortfall > 1e-4, f"shortfall[{row}] > 0")
 
 
 def _rename_command(words: list[str]) -> list[str]:

@@ -11,7 +11,7 @@ def select_rows(column, label, listed):
     """Return the mask of the rows that a bin's label describes. ``listed`` is the text of all labels of the column."""
     if label == "missing":
         return column.isna()
-    if label == "other":
+    if label == "(other)":
         return column.notna() & ~column.map(lambda value: str(value) in listed)
     if label.startswith("special "):
         code = label.removeprefix("special ")

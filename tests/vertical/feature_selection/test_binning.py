@@ -117,7 +117,7 @@ def test_trends_and_manual_groups_take_effect():
 
     groups = Binning(groups=[["region a", "region x"], ["region b"]])
     bins = fit(load(host=["region"]), binning={"region": groups}).results["host"].to_pandas("bins")
-    assert bins.bin.tolist() == ["region a, region x", "region b", "other", "missing"]
+    assert bins.bin.tolist() == ["region a, region x", "region b", "(other)", "missing"]
     check_against_pandas(bins)
 
 

@@ -82,7 +82,8 @@ def test_the_starters_scorecard_gives_points_and_reasons():
 
     good_odds = (1 - scores.prediction_bad) / scores.prediction_bad
     np.testing.assert_allclose(scores.points, 600 + 20 * np.log2(good_odds / 50), atol=1e-6)
-    assert set(scores.reason_1.dropna()) == {"income", "telecom"}
+    assert set(scores.reason_1.dropna()) == {"income"}
+    assert np.corrcoef(scores.shortfall_telecom, new.bill.abs().fillna(0.8))[0, 1] > 0.5
 
 
 @pytest.mark.parametrize(("target", "metric", "bound"), [("cost", "test_r2", 0.85), ("grade", "test_accuracy", 0.7)])

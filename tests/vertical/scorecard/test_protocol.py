@@ -126,9 +126,6 @@ def name_largest(shortfalls, sharing=()):
     named = shortfalls[COLUMNS["guest"]].copy()
     for host in sharing:
         named = named.join(shortfalls[COLUMNS[host]].add_prefix(f"{host}: "))
-    silent = [host for host in ("bureau", "shop") if host not in sharing]
-    if silent:
-        named[" + ".join(silent)] = shortfalls[[name for host in silent for name in COLUMNS[host]]].sum(axis=1)
 
     return [row[row > 1e-6].nlargest(3).index.tolist() for _, row in named.iterrows()]
 
@@ -241,7 +238,7 @@ def test_new_categories_and_gaps_get_their_own_bins(monkeypatch):
     points, _ = look_up(rows)
     np.testing.assert_allclose(run.results["guest"].to_pandas().points, points.sum(axis=1, skipna=False), atol=1e-6)
     shifts = run.results["bureau"].to_pandas("shifts").query("feature == 'region'").set_index("bin")
-    assert shifts.rows[["other", "missing"]].tolist() == [1, 1]
+    assert shifts.rows[["(other)", "missing"]].tolist() == [1, 1]
     [(party, text)] = warned
     assert party == "bureau" and "'region' (2)" in text
 

@@ -13,8 +13,17 @@ import hansa as hs
 from hansa.errors import ConfigError
 from hansa.simulation.simulate import try_simulate
 from hansa.testing import laws
-from hansa.vertical import Binning, JointPrediction, MPCRegression, OnlinePrediction
+from hansa.vertical import (
+    Binning,
+    JointPrediction,
+    MPCRegression,
+    OnlinePrediction,
+    PredictionRequest,
+    PredictionService,
+    RowRequest,
+)
 from hansa.vertical.engine.masked_scores import HostScores
+from hansa.vertical.linear import point_scale
 from hansa.vertical.linear.point_scale import PointSettings
 from tests.vertical.feature_selection.bin_tables import select_rows
 
@@ -174,48 +183,75 @@ def test_only_the_guest_gets_true_bad_rates(variant):
         assert [shift.training_rows, shift.rows] == counts
 
 
+def expect_reasons(run, rows, sharing):
+    """Return the reasons of each row among the named columns, and the silent hosts' total shortfalls by their name."""
+    shortfalls = look_up(run, TRAINING).mean() - look_up(run, rows)
+
+    named = shortfalls.filter(COLUMNS["guest"])
+    for host in sharing:
+        named = named.join(shortfalls[COLUMNS[host]].add_prefix(f"{host}: "))
+    reasons = [row[row > 0].nlargest(4).index.tolist() for _, row in named.iterrows()]
+
+    silent = [host for host in ("bureau", "shop") if host in run.results and host not in sharing]
+    total = shortfalls[[name for host in silent for name in COLUMNS[host]]].sum(axis=1)
+    return reasons, {"+".join(silent): total.to_numpy()} if silent else {}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("variant", "sharing", "bound"),
+    ("variant", "sharing"),
     [
-        ("one host", (), 0.8),
-        ("two hosts", ("bureau", "shop"), 1.0),
-        pytest.param(
-            "two hosts",
-            (),
-            0.8,
-            marks=pytest.mark.xfail(
-                strict=True, reason="78 %: the guest sees only the hosts' total, and not their largest single shortfall"
-            ),
-        ),
+        ("one host", ()),
+        ("two hosts", ()),
+        ("two hosts", ("shop",)),
+        ("two hosts", ("bureau", "shop")),
+        ("row weights", ()),
+        ("small pdo", ()),
+        ("only labels", ()),
     ],
-    ids=["one silent host", "two sharing hosts", "two silent hosts"],
+    ids=str,
 )
-def test_the_first_reason_is_that_of_the_joined_card(variant, sharing, bound):
+def test_reasons_are_named_columns_and_the_silent_total_stands_beside_them(variant, sharing, monkeypatch):
+    monkeypatch.setattr("hansa.vertical.inference.batch.BATCH", 300)
     run = get_run(variant)
-    hosts = VARIANTS[variant].get("hosts", ("bureau", "shop"))
-    scores = predict(run, JointPrediction(share_reasons=sharing), hosts=hosts)
+    layout = {key: value for key, value in VARIANTS[variant].items() if key in ("guest", "hosts")}
+    reasons, totals = expect_reasons(run, NEW, sharing)
 
-    names = {name: name for name in COLUMNS["guest"]}
-    for host in hosts:
-        names |= {name: f"{host}: {name}" if sharing else " + ".join(hosts) for name in COLUMNS[host]}
-    shortfalls = look_up(run, TRAINING).mean() - look_up(run, NEW)
-    expected = shortfalls.idxmax(axis=1).map(names).to_numpy()
+    for protocol in (JointPrediction, OnlinePrediction):
+        scores = predict(run, protocol(share_reasons=sharing), **layout)
 
-    is_low = scores.points <= scores.points.quantile(0.2)
-    assert (scores.reason_1 == expected)[is_low].mean() >= bound
+        assert [[*filter(None, row)] for row in scores.filter(like="reason_").to_numpy()] == reasons
+        assert list(scores.filter(like="shortfall_")) == [f"shortfall_{hosts}" for hosts in totals]
+        for hosts, total in totals.items():
+            np.testing.assert_allclose(scores[f"shortfall_{hosts}"], total, atol=1e-6)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("variant", ["two hosts", "row weights", "small pdo"])
-def test_silent_hosts_count_as_one_reason_with_their_total(variant):
-    run = get_run(variant)
-    shortfalls = look_up(run, TRAINING).mean() - look_up(run, NEW)
-    named = shortfalls[COLUMNS["guest"]].copy()
-    named["bureau + shop"] = shortfalls[COLUMNS["bureau"] + COLUMNS["shop"]].sum(axis=1)
+def test_a_service_reports_the_silent_total_too():
+    run = get_run("two hosts")
+    reasons, totals = expect_reasons(run, NEW[:3], sharing=())
 
-    expected = named.idxmax(axis=1).where(named.max(axis=1) > 0, "")
-    assert predict(run, JointPrediction()).reason_1.tolist() == expected.tolist()
+    ids = [["9999"], *([str(number)] for number in NEW.id[:3])]  # no party has the first
+    requests = [
+        PredictionRequest(1, ids),
+        RowRequest(2, ids, NEW.iloc[[0, 0, 1, 2]][COLUMNS["guest"]].to_dict("records")),
+    ]
+    plan = hs.Plan(PredictionService(), inputs={"model": "run:card"})
+    service = try_simulate(plan, load(NEW, is_labelled=False), inputs={"model": run}, asked={"guest": requests})
+
+    by_id, by_values = service.answers["guest"]
+    for answer in (by_id, by_values):
+        assert answer.reasons == [[], *reasons]
+        assert list(answer.shortfalls) == ["bureau+shop"]
+        np.testing.assert_allclose(answer.shortfalls["bureau+shop"].array, [np.nan, *totals["bureau+shop"]], atol=1e-6)
+
+
+@pytest.mark.slow
+def test_a_host_refuses_a_finer_scale_than_the_plan_states(monkeypatch):
+    agree = point_scale._agree_as_guest
+    monkeypatch.setattr(point_scale, "_agree_as_guest", lambda _, *rest: agree(PointSettings(pdo=20_000), *rest))
+
+    assert "the slope of pdo = 20" in str(train(hosts=("shop",), epochs=2).error)
 
 
 @pytest.mark.slow
@@ -253,12 +289,13 @@ def test_every_key_of_binning_takes_effect():
     intervals = arrears.points.iloc[:-3]
     assert intervals.is_monotonic_decreasing and arrears.points["special -9"] < intervals.median() - 20
     assert arrears.rows["special -9"] == (TRAINING.arrears == -9).sum()
-    assert arrears.points["special -8"] == arrears.points["missing"] and arrears.points["missing"] in set(intervals)
+    assert arrears.points["special -8"] == arrears.points["missing"]
+    assert arrears.points["missing"] == pytest.approx(np.average(arrears.points, weights=arrears.rows), abs=1)
 
     # The trend is that of the rate of class 1, so the points go the other way.
     assert get_bands(run, "guest", "age").points.drop("missing").is_monotonic_decreasing
     assert get_bands(run, "guest", "job").points[["clerk", "nurse", "pilot"]].is_monotonic_decreasing
-    assert list(get_bands(run, "bureau", "region").index) == ["east, north", "west", "other", "missing"]
+    assert list(get_bands(run, "bureau", "region").index) == ["east, north", "west", "(other)", "missing"]
 
     debt = get_bands(run, "guest", "debt").points
     assert list(debt.index) == ["(-inf, -1)", "[-1, 0)", "[0, 1)", "[1, 9)", "[9, inf)", "missing"]

@@ -103,8 +103,10 @@ def query_service(run: str, ids: list[str], assignments: list[str] | None, home:
 
     scores = {}
     if isinstance(answer, ScorecardAnswer | RowAnswer) and answer.points is not None:
-        for row_id, points, reasons in zip(ids, answer.points.array.tolist(), answer.reasons, strict=True):
-            scores[row_id] = None if math.isnan(points) else {"points": points, "reasons": reasons}
+        for row, (row_id, points) in enumerate(zip(ids, answer.points.array.tolist(), strict=True)):
+            shortfalls = {hosts: float(totals.array[row]) for hosts, totals in (answer.shortfalls or {}).items()}
+            score = {"points": points, "reasons": answer.reasons[row], "shortfalls": shortfalls}
+            scores[row_id] = None if math.isnan(points) else score
 
     if json:
         report: dict[str, Any] = {"predictions": dict(zip(ids, predictions, strict=True)), "problem": answer.problem}
@@ -127,10 +129,14 @@ def query_service(run: str, ids: list[str], assignments: list[str] | None, home:
 
 
 def _describe_score(score: dict[str, Any] | None) -> str:
-    """Return the end of a prediction's line: a scorecard's points and reasons, or nothing for another model."""
+    """Return the end of a prediction's line: a scorecard's points, reasons and shortfall, or nothing for another model."""
     if score is None:
         return ""
 
     reasons = "; ".join(unmistakable(reason) for reason in score["reasons"]) or "none"
     decimals = 0 if score["points"].is_integer() else 1
-    return f", {score['points']:.{decimals}f} points, reasons: {reasons}"
+    text = f", {score['points']:.{decimals}f} points, reasons: {reasons}"
+
+    for hosts, shortfall in score["shortfalls"].items():
+        text += f", shortfall at {unmistakable(hosts)}: {shortfall:z.1f}"
+    return text

@@ -171,6 +171,7 @@ class VerticalFacts:
         alignment: its setting ``align``, the PSI with which it finds the common rows; None if it has no such setting.
         review_ids: the check of a party's ids that both runtimes make before a run, if any.
         share_reasons: the hosts that it asks for their own reason codes.
+        pdo: the points that double the odds, if it trains a scorecard.
         own_model: the protocol's plain counterpart, with which the guest compares a finished model, if it has one.
         no_guest_baseline: a sentence that says why the guest cannot train alone for comparison; empty if it can.
     """
@@ -181,6 +182,7 @@ class VerticalFacts:
     alignment: object | None = None
     review_ids: IdReview | None = None
     share_reasons: tuple[str, ...] = ()
+    pdo: float | None = None
     own_model: GuestModel | None = None
     no_guest_baseline: str = ""
 

@@ -177,13 +177,17 @@ class ScorecardAnswer(PredictionAnswer, frozen=True, kw_only=True):
 
     Args:
         points: the score of each id, which is NaN where the prediction is.
-        reasons: the reason codes of each id, the costliest first.
+        reasons: the reason codes of each id, the costliest first. They are single columns, of the guest and of the hosts
+            in ``share_reasons``.
+        shortfalls: the points that the columns of all other hosts together cost each id, which are negative if they raise
+            its score. The one key names those hosts, as in ``bureau+shop``. It is empty if there is no such host.
     """
 
     tag = "hansa.scorecard-answer/1"
 
     points: Tensor
     reasons: list[list[str]]
+    shortfalls: dict[str, Tensor] | msgspec.UnsetType = msgspec.UNSET
 
 
 class WarnedAnswer(PredictionAnswer, frozen=True, kw_only=True):
@@ -207,7 +211,7 @@ class RowAnswer(PredictionAnswer, frozen=True, kw_only=True):
 
     Args:
         missing_at: for each id, the hosts that lack it.
-        points, reasons: as in :class:`ScorecardAnswer`; None and empty for another model.
+        points, reasons, shortfalls: as in :class:`ScorecardAnswer`; None and empty for another model.
         warning: the values of the request that the model does not know, and the faults of the parties' tables. The rows
             have a prediction all the same.
     """
@@ -217,6 +221,7 @@ class RowAnswer(PredictionAnswer, frozen=True, kw_only=True):
     missing_at: list[list[str]] = []
     points: Tensor | None = None
     reasons: list[list[str]] = []
+    shortfalls: dict[str, Tensor] | msgspec.UnsetType = msgspec.UNSET
     warning: str = ""
 
 

@@ -34,7 +34,7 @@ class Binning:
             the trend.
         cuts: for numbers, the bounds between the bins, in ascending order and in the table's units. A value at a cut
             belongs to the bin above it. These are the final bins, unless ``trend`` is set too, which may merge them.
-        groups: for categories, the final bins. The categories that no group lists share the bin ``other``.
+        groups: for categories, the final bins. The categories that no group lists share the bin ``(other)``.
     """
 
     trend: Trend | None = None

@@ -1,14 +1,14 @@
 """Prebinning: a party divides each of its columns into fine bins, without labels, for the guest to merge.
 
 The prebins of a column come in this order: those that may be merged (quantile intervals, or categories), those that stay
-apart (special codes, and ``other`` for rare categories), and last the one for missing values. The guest sees only their
+apart (special codes, and ``(other)`` for rare categories), and last the one for missing values. The guest sees only their
 counts and a :class:`Layout`. Their bounds and names stay with the party.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, final
 
@@ -27,7 +27,6 @@ from hansa.vertical.feature_selection.weight_of_evidence import Trend
 MAX_PREBINS: Final = 256
 _MAX_DIGITS: Final = 17
 """The significant digits that identify any float64."""
-_OTHER: Final = "other"
 
 
 @final
@@ -187,7 +186,7 @@ def prebin_categories(column: SourceColumn, x: Array, binning: Binning, min_rows
     """Give each category, or each manual group of categories, a prebin.
 
     The rate of class 1 in a rare category is mostly noise, and its place among the groups would reveal its few labels. So
-    the categories with fewer than ``min_rows`` training rows share the prebin ``other``. The other arguments are those of
+    the categories with fewer than ``min_rows`` training rows share the prebin ``(other)``. The other arguments are those of
     :func:`prebin_numbers`.
 
     Raises:
@@ -218,6 +217,9 @@ def prebin_categories(column: SourceColumn, x: Array, binning: Binning, min_rows
     if MISSING_CATEGORY in value_by_name:
         bin_by_name.setdefault(MISSING_CATEGORY, other_bin + 1)
 
+    labels = [*map(", ".join, groups), *(f"special {name}" for name in special)]
+    other_label = _name_other_bin({*labels, *value_by_name})
+
     basis = _choose_basis(column, values, min_rows)
     is_ordered = binning.trend in ("ascending", "descending", "peak", "valley")
     return Prebins(
@@ -236,9 +238,21 @@ def prebin_categories(column: SourceColumn, x: Array, binning: Binning, min_rows
             width=len(basis),
         ),
         bounds=[],
-        labels=[*map(", ".join, groups), *(f"special {name}" for name in special), _OTHER, MISSING_CATEGORY],
+        labels=[*labels, other_label, MISSING_CATEGORY],
         basis=basis,
     )
+
+
+def _name_other_bin(taken: Collection[str]) -> str:
+    """Return the label of the bin for rare and unknown categories, which differs from all names that the column has.
+
+    >>> _name_other_bin({"rent", "other"}), _name_other_bin({"rent", "(other)"})
+    ('(other)', '((other))')
+    """
+    label = "(other)"
+    while label in taken:
+        label = f"({label})"
+    return label
 
 
 def _choose_basis(column: SourceColumn, values: Array, min_rows: float) -> list[int]:

@@ -120,9 +120,9 @@ class JointPrediction(Protocol):
     is called ``prediction_yes`` if that class is named "yes". A multiclass model gets one column for each class.
 
     A row gets no prediction if a host lacks it, or if ``missing=drop`` removes it, and the guest is told their number. A
-    category that the training did not see is encoded as zero, or gets the bin ``other`` if the model reads weights of
-    evidence. An empty number in a model that was trained without any gets the training mean. The party that holds such
-    cells logs one warning.
+    category that the training did not see is encoded as zero, or gets the bin ``(other)`` if the model has bins or
+    bands. An empty number then gets the bin ``missing``, and otherwise the training mean, if the model was trained without
+    any. The party that holds such cells logs one warning.
 
     ``hansa predict RUN --data NAME`` submits this protocol with the training's id normalization, ``label_epsilon`` and
     codebook, and each host reads the dataset on which it trained.
@@ -143,8 +143,9 @@ class JointPrediction(Protocol):
         label_epsilon: the epsilon of randomized response on the labels behind the metrics (label DP); None uses the
             true labels. With it, a model of numbers or counts reports no metrics. The predictions are unaffected.
         align: the PSI settings; an id that any host lacks gets no prediction.
-        share_reasons: with a scorecard, the hosts that name their own features in a row's reasons. Each of the others is
-            only named as a whole. A host's node must allow it with ``share_reasons`` in its policy.
+        share_reasons: with a scorecard, the hosts that name their own features in a row's reasons. The total shortfall of
+            the others stands beside the reasons, as in the column ``shortfall_bureau``. A host's node must allow it with
+            ``share_reasons`` in its policy.
         stability: with a scorecard, whether each party compares these rows with the training rows. It gets the population
             stability index of its own features, and the guest also that of the score. No message is added.
         deadline: the timeout for each message, in seconds.
@@ -335,13 +336,14 @@ async def _score_batches(
 ) -> tuple[Array, Scored]:
     """Return a scorecard's probabilities for the guest's rows, and their points and reasons."""
     log_odds = np.zeros(len(x))
-    scored = Scored(points=np.zeros(len(x)), reasons=np.full((len(x), card.reasons), "", object))
+    scored = Scored.allocate(me, card, protocol.share_reasons, len(x))
     for batch in _list_batches(places):
         number, rows, _ = batch
         log_odds[rows] = await aggregate_scores(me, card.model.scores(x[rows]), number, protocol.deadline, batch.places)
-        scored.points[rows], scored.reasons[rows] = await reasons.score_rows(
+        batch_scores = await reasons.score_rows(
             me, card, x[rows], log_odds[rows], protocol.share_reasons, protocol.deadline, number, batch.places
         )
+        scored.fill(rows, batch_scores)
 
     return predict_from_score(card.model, log_odds), scored
 

@@ -245,7 +245,7 @@ class NewRows:
     def locate(self, rows: Array) -> Array:
         """Return the bins of some of these rows in the model's weight-of-evidence encoding, shape (rows, features).
 
-        Every value has a bin: a category that the training did not see is ``other``, and any gap is ``missing``.
+        Every value has a bin: a category that the training did not see is ``(other)``, and any gap is ``missing``.
         """
         features = self._trained_on.bins
         fitted = self._trained_on.preprocessor

@@ -318,7 +318,7 @@ async def _run_guest(protocol: OnlinePrediction, me: Party) -> Predictions:
         me, part, card, x, partials, protocol.share_reasons, protocol.deadline, _ROUND
     )
     if scored is not None:
-        scored = Scored(scored.points[present], scored.reasons[present])
+        scored = scored.select(present)
 
     await me.send(OBSERVER, Progress(0, {"predicted": float(present.sum())}))
     return collect_predictions(table, rows[present], values[present], trained_on.classes, scored)

@@ -81,9 +81,11 @@ class ScorecardPredictions(Predictions, frozen=True, kw_only=True):
     Args:
         points: each row's score, shape (n,).
         reasons: each row's reasons as indices into ``reason_names``, the costliest first, shape (n, reasons).
-        reason_names: the guest's features, hosts' features as ``host: feature``, hosts as a whole, and the empty string,
-            which stands where a row has fewer reasons.
+        reason_names: the guest's features, hosts' features as ``host: feature``, and the empty string, which stands
+            where a row has fewer reasons.
         stability: if the plan asks for it, the comparison of these rows with the scorecard's training rows.
+        shortfalls: as in :class:`~hansa.vertical.ScorecardAnswer`. A stored result may lack it, and then has those hosts
+            among its reasons.
     """
 
     tag = "hansa.scorecard-predictions/1"
@@ -92,9 +94,10 @@ class ScorecardPredictions(Predictions, frozen=True, kw_only=True):
     reasons: Tensor
     reason_names: list[str]
     stability: PopulationStability | None = None
+    shortfalls: dict[str, Tensor] | msgspec.UnsetType = msgspec.UNSET
 
     def table(self) -> dict[str, Array]:
-        """Return the table of predictions, with the further columns ``points``, ``reason_1``, ``reason_2`` and so on."""
+        """Return the table of predictions, with ``points``, ``reason_1``, ``reason_2`` and so on, and ``shortfall_HOSTS``."""
         order = np.argsort(self.rows.array)
         columns = super().table()
 
@@ -103,6 +106,8 @@ class ScorecardPredictions(Predictions, frozen=True, kw_only=True):
         columns["points"] = points.astype(np.int64) if are_whole else points
         for rank, indices in enumerate(self.reasons.array[order].T, 1):
             columns[f"reason_{rank}"] = np.array(self.reason_names, object)[indices]
+        for hosts, totals in (self.shortfalls or {}).items():
+            columns[f"shortfall_{hosts}"] = totals.array[order]
         return columns
 
     def further_tables(self) -> Mapping[str, Mapping[str, Array]]:
@@ -181,6 +186,7 @@ def collect_predictions(
         points=Tensor(scored.points),
         reasons=reason_indices,
         reason_names=names.tolist(),
+        shortfalls={hosts: Tensor(totals) for hosts, totals in scored.shortfalls.items()},
         coverage=coverage,
     )
 

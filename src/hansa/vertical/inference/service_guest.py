@@ -116,6 +116,7 @@ class _Results(NamedTuple):
     points: Tensor | None
     reasons: list[list[str]]
     warning: str = ""
+    shortfalls: Mapping[str, Tensor] = {}
 
 
 @final
@@ -245,6 +246,7 @@ class _Guest:
             missing_at=[[host for host, mask in is_missing.items() if mask[row]] for row in range(len(ids))],
             points=results.points,
             reasons=results.reasons,
+            shortfalls=dict(results.shortfalls),
             warning=_join(rows.describe_unknown(all_rows), table_warning, results.warning),
         )
 
@@ -339,12 +341,14 @@ class _Guest:
         reasons_by_row: list[list[str]] = [[] for _ in is_known]
         for row, names in zip(queried.tolist(), scored.reasons.tolist(), strict=True):
             reasons_by_row[row] = [name for name in names if name and is_known[row]]
-        return _Results(spread(values), spread(scored.points), reasons_by_row, warning)
+
+        shortfalls = {hosts: spread(totals) for hosts, totals in scored.shortfalls.items()}
+        return _Results(spread(values), spread(scored.points), reasons_by_row, warning, shortfalls)
 
 
 def _make_answer(request: PredictionRequest, results: _Results, problem: str, own_warning: str) -> PredictionAnswer:
     """Return the answer to a request for rows of the guest's table."""
-    values, points, reason_codes, hosts_warning = results
+    values, points, reason_codes, hosts_warning, shortfalls = results
     warning = _join(own_warning, hosts_warning)
     if points is None and warning:
         return WarnedAnswer(request.round, values, problem, warning=warning)
@@ -353,9 +357,17 @@ def _make_answer(request: PredictionRequest, results: _Results, problem: str, ow
 
     if warning:
         return WarnedScorecardAnswer(
-            request.round, values, problem, points=points, reasons=reason_codes, warning=warning
+            request.round,
+            values,
+            problem,
+            points=points,
+            reasons=reason_codes,
+            shortfalls=dict(shortfalls),
+            warning=warning,
         )
-    return ScorecardAnswer(request.round, values, problem, points=points, reasons=reason_codes)
+    return ScorecardAnswer(
+        request.round, values, problem, points=points, reasons=reason_codes, shortfalls=dict(shortfalls)
+    )
 
 
 def _refuse(request: PredictionRequest, problem: str) -> PredictionAnswer:

@@ -19,7 +19,8 @@ therefore *rare*, and gets the indicators of another: a neighbouring interval, t
 holds for each column by itself: two columns that differ in one row still set that row apart.
 
 :mod:`.mpc_regression` and :mod:`.own_model` call :func:`fit_bands` and :func:`expand_rows` before they train. For a scorecard,
-:mod:`.points` afterwards replaces each band's indicators by one number, its *term*: what the band adds to the log odds.
+:mod:`.points` afterwards replaces each band's indicators by one number, its *term*: what the band adds to the log odds. A rare
+band that has no neighbours then gets its column's average term; see :func:`neutralize_rare_bands`.
 """
 
 from __future__ import annotations
@@ -351,3 +352,24 @@ def shape_bands(column: IndicatorBins, terms: Array, binning: Binning, default_t
 
     shaped: Array = group_terms[group_of_band]
     return shaped
+
+
+def neutralize_rare_bands(column: IndicatorBins, terms: Array) -> Array:
+    """Return the terms in which each rare or empty band has the average over the training rows of the other bands.
+
+    Such a band was trained as the median band or the largest category, which is often the best one, such as no arrears.
+    Nothing in the data says that a blank or an unknown category deserves those points. The average depends only on the other
+    bands' terms, so it reveals nothing more about the labels of a rare band.
+
+    A rare interval keeps the term of its neighbour, because the average would break the trend and reward an extreme value.
+    """
+    row_counts = np.array(column.bins.rows)
+    is_rare = np.array([_has_joined_another(column, band) for band in range(len(terms))])
+
+    n_intervals = 0 if _is_categorical(column.bins) else len(column.bins.bin_map.interval_bins)
+    has_enough_numbers = row_counts[:n_intervals].sum() >= MIN_ROWS
+    if has_enough_numbers:
+        is_rare[:n_intervals] = False
+
+    average = np.average(terms[~is_rare], weights=row_counts[~is_rare])
+    return np.where(is_rare, average, terms)

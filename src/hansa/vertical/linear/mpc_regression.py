@@ -204,10 +204,11 @@ class MPCRegression(ValuesHosts):
         bands: the most bands into which each party cuts each of its numbers, which makes the model additive; 0 keeps it
             linear. A missing value then has a band too. See :mod:`hansa.vertical.linear.bands`.
         scorecard: with ``bands`` and two classes, the scale of the points that each party gets for its own bands.
-            Predictions then have points and reason codes.
+            Predictions then have points and reason codes. A missing value, special code or category with fewer than ten
+            training rows gets its column's average points.
         binning: with ``bands``, the :class:`~hansa.vertical.Binning` of single columns, by their name at any party. A
             ``trend`` needs a ``scorecard``, whose own trend also shapes the points between stated ``cuts``. A stated bin
-            with fewer than ten training rows shares the weight of another, and the run says so.
+            with fewer than ten training rows gets no weight of its own, and the run says so.
         security_level: as in the other vertical protocols, the security level of the keys. It replaces that of ``encryption``.
         oblivious_transfer: whether two parties without a dealer multiply by oblivious transfer, which is a published
             method and many times faster than their encrypted triples. It needs ``bands``, ``ridge`` and
@@ -373,6 +374,7 @@ class MPCRegression(ValuesHosts):
                 test_fraction=self.test,
                 alignment=self.align,
                 review_ids=self.align.review_ids,
+                pdo=None if self.scorecard is None else self.scorecard.pdo,
                 own_model=OwnRegression(
                     self,
                     self.ridge,

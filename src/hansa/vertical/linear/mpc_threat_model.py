@@ -50,8 +50,8 @@ THREAT_MODEL: Final = ThreatModel(
         ),
         ThreatStatement(
             "With a ``scorecard``, a host's score depends only on the total of its whole points. That still narrows"
-            " down a person's bands, and it determines them if the hosts have few columns, if the total is extreme, or if"
-            " ``pdo`` is so large that few combinations share a total.",
+            " down a person's bands, and it determines them if the hosts have few columns or if the total is extreme."
+            " A larger ``pdo`` leaves fewer combinations of bands with the same total, so nodes refuse one above 100.",
             when=lambda run: _classify_test_scores(run) == "whole points",
         ),
         ThreatStatement(

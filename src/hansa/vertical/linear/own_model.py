@@ -46,8 +46,8 @@ class OwnRegression(OwnModel):
     Args:
         ridge: the penalty that shrinks with the rows, here with all of the guest's training rows.
         divides_by_mean_count: whether the protocol divides the Poisson loss by the mean count.
-        bands, binning, scorecard: the protocol's settings of these names. The terms get a scorecard's shapes, but are not
-            rounded.
+        bands, binning, scorecard: the protocol's settings of these names. The terms get a scorecard's shapes and neutral
+            bands, but are not rounded.
     """
 
     protocol: Settings
@@ -96,7 +96,7 @@ class OwnRegression(OwnModel):
         part = structs.replace(part, weights=Tensor(np.reshape(fitted, part.weights.shape)))
 
         test_features = test.x
-        if self.scorecard is not None and (self.scorecard.trend != "none" or self.binning):
+        if self.scorecard is not None:
             part = structs.replace(part, trained_on=structs.replace(part.trained_on, bins=bands))
             part = sum_indicators(part, self.scorecard.trend, self.binning)
             test_bands = locate_bands(bands, rows.shard.train.x[test.rows], rows.shard.features)

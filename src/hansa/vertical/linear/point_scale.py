@@ -65,7 +65,8 @@ class PointSettings(RecordsSettings):
     Args:
         points: the score at which the odds of good to bad are ``odds`` to 1.
         odds: those odds.
-        pdo: the points that double the odds.
+        pdo: the points that double the odds. Nodes refuse more than 100, because a total of such fine points can give
+            away a host's bands.
         reasons: the maximum number of reason codes for a predicted row.
         bad_class: the class that lowers the score. None takes the second class in sorted order, if that is a number or the
             rarer class, and is otherwise an error.
@@ -188,7 +189,7 @@ async def agree_on_scale(
     """
     own = _summarize(settings, terms)
     if bad_class is None:
-        return await _agree_as_host(me, own, model, round, seconds)
+        return await _agree_as_host(settings, me, own, model, round, seconds)
     return await _agree_as_guest(settings, me, own, bad_class, model, round, seconds)
 
 
@@ -218,7 +219,9 @@ def _sum_averages(terms: ModelTerms) -> float:
     return float(sum(averages))
 
 
-async def _agree_as_host(me: Party, own: _Summary, model: bytes, round: int, seconds: float) -> Scale:
+async def _agree_as_host(
+    settings: PointSettings, me: Party, own: _Summary, model: bytes, round: int, seconds: float
+) -> Scale:
     """Add this host's summary to the masked sum, and return the scale with which the guest answers."""
     (guest,) = me.roster["guest"]
     await aggregate_scores(me, np.array(own), round, seconds)
@@ -226,8 +229,12 @@ async def _agree_as_host(me: Party, own: _Summary, model: bytes, round: int, sec
     _, scale = await expect(me, PointScale, [guest], seconds)
     if scale.model != model:
         raise DataError(f"model mismatch between the guest and '{me.name}'; use the same run for all parties")
-    if scale.slope == 0 or not math.isfinite(scale.slope) or not math.isfinite(scale.base):
-        raise MessageError(f"malformed scale from '{guest}': expected finite numbers")
+
+    # The host's node has admitted the plan's scale. A steeper slope would give finer points, which reveal more.
+    if not math.isclose(abs(scale.slope), settings.factor) or not math.isfinite(scale.base):
+        raise MessageError(
+            f"malformed scale from '{guest}': expected a finite base and the slope of pdo = {settings.pdo:g}"
+        )
     if scale.remainder and not own.n_features:
         raise DataError(f"neither the guest nor '{me.name}' has a feature in the model; train it without '{me.name}'")
 

@@ -22,7 +22,13 @@ from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.feature_bins import encode_woe
 from hansa.vertical.feature_selection.binning import Binning
 from hansa.vertical.feature_selection.weight_of_evidence import Trend
-from hansa.vertical.linear.bands import get_indicator_bins, locate_bands, shape_bands, sum_by_band
+from hansa.vertical.linear.bands import (
+    get_indicator_bins,
+    locate_bands,
+    neutralize_rare_bands,
+    shape_bands,
+    sum_by_band,
+)
 from hansa.vertical.linear.conclusion import Outcome, conclude
 from hansa.vertical.linear.design import Settings
 from hansa.vertical.linear.model import PointTerms, RegressionPart
@@ -67,7 +73,7 @@ async def conclude_scorecard(
 def sum_indicators(part: RegressionPart, trend: Trend, binning: Mapping[str, Binning]) -> RegressionPart:
     """Return a part that has one feature for each column: its band's term of the log odds.
 
-    The terms get the trend that ``binning`` states, or else ``trend``. Without any, the scores stay the same.
+    The terms get the trend that ``binning`` states, or else ``trend``. Rare bands then get neutral terms.
     """
     n_indicators = len(part.center.array)
     weights, intercept = np.split(part.weights.array, [n_indicators])
@@ -77,7 +83,8 @@ def sum_indicators(part: RegressionPart, trend: Trend, binning: Mapping[str, Bin
     features = []
     for column, terms in zip(columns, terms_by_column, strict=True):
         shaped_terms = shape_bands(column, terms, binning.get(column.bins.name, Binning()), trend)
-        features.append(structs.replace(column.bins, woe=Tensor(shaped_terms)))
+        final_terms = neutralize_rare_bands(column, shaped_terms)
+        features.append(structs.replace(column.bins, woe=Tensor(final_terms)))
 
     return structs.replace(
         part,

@@ -69,7 +69,7 @@ async def check_binning(
 
     return [
         f"binning of '{name}': a stated cut, code or group sets apart fewer than {MIN_ROWS} training rows, whose labels"
-        " its weight would reveal, so it is merged with another band; the log of the column's owner names it"
+        " its weight would reveal, so it gets none of its own; the log of the column's owner names it"
         for name in sorted(merged)
     ]
 

@@ -4,10 +4,12 @@ A feature's *shortfall* is its average points over the training rows, less the p
 row are the features with the largest positive shortfalls. This is one of the methods in the official interpretation of
 Regulation B (12 CFR 1002.9(b)(2), comment 5). A stored card may record that it measures from the best bin instead.
 
-The guest knows its own shortfalls. From the score it also knows the hosts' total shortfall, which normally counts as one
-reason that bears their names. Only a host that the plan lists in ``share_reasons`` sends its own reasons:
+The guest knows its own shortfalls. Only a host that the plan lists in ``share_reasons`` sends its own reasons:
 
     host -> guest   for each row, the names and sizes of its largest shortfalls, and the total of all of them
+
+The other hosts are *silent*, and the score tells the guest only their total shortfall. A sum over many features would
+outrank the single feature that costs the most, so that total is no reason, and is reported beside the reasons.
 """
 
 from __future__ import annotations
@@ -49,10 +51,37 @@ class HostReasons(Numbered, frozen=True):
 
 
 class Scored(NamedTuple):
-    """The score of each row, and its reasons as strings, shape (rows, reasons), which are empty where it has fewer."""
+    """The scores of some rows.
+
+    Args:
+        points: the score of each row.
+        reasons: its reasons as strings, shape (rows, reasons), which are empty where it has fewer.
+        shortfalls: the silent hosts' total shortfall of each row, under their names as in ``bureau+shop``. It has no entry
+            if all hosts share their reasons, or if the card gives none.
+    """
 
     points: Array
     reasons: Array
+    shortfalls: dict[str, Array]
+
+    @staticmethod
+    def allocate(me: Party, card: ScorecardPart, sharing: Sequence[str], n_rows: int) -> Scored:
+        """Return scores for :meth:`fill` to overwrite."""
+        silent_hosts = _name_silent_hosts(me, card, sharing)
+        shortfalls = {silent_hosts: np.zeros(n_rows)} if silent_hosts else {}
+        return Scored(np.zeros(n_rows), np.full((n_rows, card.reasons), "", object), shortfalls)
+
+    def fill(self, rows: slice, batch: Scored) -> None:
+        """Overwrite some rows with the scores of a batch."""
+        self.points[rows] = batch.points
+        self.reasons[rows] = batch.reasons
+        for hosts, totals in batch.shortfalls.items():
+            self.shortfalls[hosts][rows] = totals
+
+    def select(self, rows: Array) -> Scored:
+        """Return the scores of some of the rows."""
+        shortfalls = {hosts: totals[rows] for hosts, totals in self.shortfalls.items()}
+        return Scored(self.points[rows], self.reasons[rows], shortfalls)
 
 
 def list_reason_messages(sharing: Sequence[str]) -> dict[type[Message], tuple[str, ...]]:
@@ -123,18 +152,29 @@ async def score_rows(
         tables = (Tensor(table.array[places]) for table in (message.features, message.shortfalls, message.totals))
         messages[host] = HostReasons(round, message.names, *tables)
 
-    assert card.joint is not None
     points = card.convert_scores(log_odds)
+    reasons = _merge_reasons(card, woe, messages)
+
+    silent_hosts = _name_silent_hosts(me, card, sharing)
+    if not silent_hosts:
+        return Scored(points, reasons, {})
+
+    assert card.joint is not None
     host_points = points - card.compute_points(woe).sum(axis=1)
-    silent_hosts = [host for host in hosts if host not in messages]
-    reasons = _merge_reasons(card, woe, card.joint.best_host_points - host_points, messages, silent_hosts)
-    return Scored(points, reasons)
+    shared_shortfall = sum(message.totals.array for message in messages.values())
+    silent_shortfall = card.joint.best_host_points - host_points - shared_shortfall
+    return Scored(points, reasons, {silent_hosts: silent_shortfall})
 
 
-def _merge_reasons(
-    card: ScorecardPart, woe: Array, host_shortfall: Array, messages: Mapping[str, HostReasons], silent_hosts: list[str]
-) -> Array:
-    """Return each row's reasons among the guest's features, those that hosts have named, and the other hosts as one."""
+def _name_silent_hosts(me: Party, card: ScorecardPart, sharing: Sequence[str]) -> str:
+    """Return the name under which the silent hosts' total shortfall is reported; empty if there is none to report."""
+    if not card.reasons:
+        return ""
+    return "+".join(host for host in me.roster["host"] if host not in sharing)
+
+
+def _merge_reasons(card: ScorecardPart, woe: Array, messages: Mapping[str, HostReasons]) -> Array:
+    """Return each row's reasons among the guest's features and those that hosts have named."""
     guest_names = np.array([feature.name for feature in card.features], object)
     names = [np.broadcast_to(guest_names, woe.shape)]
     shortfalls = [_compute_shortfalls(card, woe)]
@@ -143,11 +183,6 @@ def _merge_reasons(
         host_names = np.array([*(f"{host}: {name}" for name in message.names), ""], object)  # -1 takes the last
         names.append(host_names[message.features.array])
         shortfalls.append(message.shortfalls.array)
-        host_shortfall = host_shortfall - message.totals.array
-
-    if silent_hosts:
-        names.append(np.full((len(woe), 1), " + ".join(silent_hosts), object))
-        shortfalls.append(host_shortfall[:, None])
 
     order, is_reason = _rank(card, np.concatenate(shortfalls, axis=1))
     ranked_names = np.take_along_axis(np.concatenate(names, axis=1), order, axis=1)

@@ -11,6 +11,7 @@ from hansa.deployment.guard.policy import PolicyRule, Required, RunRequest, list
 from hansa.deployment.machine.settings import load_new_node_policy
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.plan import parse
+from hansa.vertical.linear.point_scale import PointSettings
 
 NEW = load_new_node_policy()
 PLAN = hs.Plan(hs.FedAvg(rounds=5, cohort=3), hs.learners.Softmax())
@@ -40,6 +41,17 @@ def test_no_obstacle_hides_another():
     for settings in [(), *combinations(STRICTER, 2), tuple(STRICTER)]:
         policy = replace(NEW, **{setting: STRICTER[setting] for setting in settings})
         assert list_settings(policy, summary) == sorted(settings)
+
+
+@pytest.mark.parametrize(("pdo", "is_refused"), [(20, False), (100, False), (100.5, True), (200_000, True)])
+@pytest.mark.parametrize("policy", [NEW, replace(NEW, share_reasons=True, published_constructions_only=False)])
+def test_a_fine_scale_is_refused(policy, pdo, is_refused):
+    plan = hs.Plan(hs.vertical.MPCRegression(bands=8, scorecard=PointSettings(pdo=pdo)))
+    request = RunRequest("run", plan.digest, "ada", "rows", ("bank", "bureau"))
+
+    obstacles = [str(obstacle) for obstacle in list_obstacles(policy, plan, request)]
+
+    assert any("set scorecard.pdo to at most 100" in text for text in obstacles) == is_refused
 
 
 def test_someone_who_is_not_allowed_learns_only_that():

@@ -51,6 +51,8 @@ from hansa.privacy.claims import list_claims
 
 _ASK_TO_ADD: Final = "ask the owner to add it"
 _SECURE_STAGES: Final = frozenset(("secure_sum", "secure_groups", "two_server_sum", "encrypted_sum", "verifiable_sum"))
+_MAX_PDO: Final = 100
+"""The finest scale of a scorecard. The finer its points, the fewer combinations of a host's bands share a total."""
 
 
 @final
@@ -169,6 +171,8 @@ def _check_terms(policy: Policy, plan: PlanSummary, request: RunRequest, claims:
             f"the plan's privacy budget assumes {plan.terms.min_parties} sites with data, "
             f"but the run has {len(request.parties)}; invite more sites, or plan for fewer"
         )
+
+    obstacles += _check_point_scale(plan)
 
     datasets = [request.data]
     if plan.safeguards.population and is_listed(plan.safeguards.population, policy.data):
@@ -544,6 +548,16 @@ def _check_workload(policy: Policy, plan: PlanSummary, data: str) -> Violations:
     # A service follows new rows and outlasts max_run_time, to which only a person can consent.
     if terms.period and policy.approval != "manual":
         yield "approval", "is not manual, so it does not allow a service for a period; set protocol.days = 0"
+
+
+def _check_point_scale(plan: PlanSummary) -> Iterator[Obstacle]:
+    """Check that a scorecard's whole points hide a host's bands. No policy lifts this, since a finer scale gains nothing."""
+    pdo = plan.safeguards.pdo
+    if pdo is not None and pdo > _MAX_PDO:
+        yield (
+            f"a scorecard with pdo = {pdo:g} has such fine points that a host's total can give away a person's bands; "
+            f"set scorecard.pdo to at most {_MAX_PDO}"
+        )
 
 
 def _check_reason_codes(policy: Policy, plan: PlanSummary, party: str) -> Violations:
