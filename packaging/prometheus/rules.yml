@@ -67,7 +67,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The spool of {{ $labels.instance }} is more than 80 % full"
-          action: Raise [limits] spool, or let old runs go with [limits] retention or hansa delete.
+          action: Raise [limits] spool, or run fewer large models at once.
 
       - alert: HansaRefusals
         expr: sum by (job, instance, reason) (rate(hansa_refusals_total[5m])) > 1

@@ -115,7 +115,7 @@ tests:
           - exp_labels: {severity: warning, instance: full}
             exp_annotations:
               summary: The spool of full is more than 80 % full
-              action: Raise [limits] spool, or let old runs go with [limits] retention or hansa delete.
+              action: Raise [limits] spool, or run fewer large models at once.
       - alertname: HansaRefusals
         eval_time: 15m
         exp_alerts:

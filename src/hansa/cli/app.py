@@ -97,7 +97,7 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
         "logs": Entry("federation.watch.logs", "Print a run's events, and the logs that sites have released."),
         "stop": Entry("federation.runs.stop", "Stop a run; it can be resumed later."),
         "resume": Entry("federation.resume.resume", "Resume a stopped or failed run from its last checkpoint."),
-        "delete": Entry("federation.runs.delete", "Delete a finished run from the hub."),
+        "delete": Entry("federation.runs.delete", "Delete a finished run from the hub, or from your node."),
         "fetch": Entry("federation.runs.fetch", "Download a run's model, metrics and report."),
         "fleet": Entry("fleet.command.fleet", "Get keys and tokens, release models, or run virtual devices."),
         "quarantine": Entry(
@@ -115,7 +115,7 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
         ),
         "doctor": Entry("federation.doctor.doctor", "Diagnose a home, a failed run, or a plan's code."),
         "backup": Entry("federation.backup.backup", "Back up a home to a single archive."),
-        "restore": Entry("federation.backup.restore", "Restore a backup into a new home."),
+        "restore": Entry("federation.backup.restore", "Restore a backup, or a fetched part of a model."),
         "help": Entry("help.show_help", "Show a command's help, or list all commands."),
     },
 }

@@ -1,4 +1,4 @@
-"""Parsing of sizes and durations with units, as written in configuration files."""
+"""Sizes and durations with units, as written in configuration files."""
 
 from __future__ import annotations
 
@@ -35,6 +35,16 @@ def in_bytes(text: str) -> int:
         ConfigError: the size is malformed.
     """
     return math.ceil(_read(text, BYTES, "a size in bytes, such as 8GB or 512MiB"))
+
+
+def format_size(size: int) -> str:
+    """Return a size in the largest decimal unit that it reaches.
+
+    >>> format_size(512), format_size(2_040_000), format_size(20 * 10**9)
+    ('512 B', '2.04 MB', '20 GB')
+    """
+    unit = next((unit for unit in ("TB", "GB", "MB", "kB") if size >= BYTES[unit]), "B")
+    return f"{round(size / BYTES[unit], 2):g} {unit}"
 
 
 def in_seconds(text: str) -> float:

@@ -93,6 +93,7 @@ def test_submit_approve_fetch_and_audit(federation: Federation) -> None:
     assert "choose another with --out" in federation.ask("fetch", run, "--out", "got", code=2)
     assert f"run {run}: completed at round 3 of 3" in federation.ask("doctor", run)
 
+    assert "from this node, which frees" in federation.ask("delete", run[:8], home="hospital-a")
     assert f"Deleted {run}" in federation.ask("delete", run[:8])
     assert "no run that you may see" in federation.ask("delete", run, code=2)
     assert run not in [listed["run"] for listed in json.loads(federation.ask("runs", "--json", "--all"))]
@@ -198,12 +199,12 @@ def test_invalid_input_prints_short_message(federation: Federation, arguments: t
 
 
 @pytest.mark.slow
-def test_node_cannot_invite_stop_or_delete(federation: Federation) -> None:
+def test_node_cannot_invite_stop_or_delete_an_unknown_run(federation: Federation) -> None:
     assert "may not invite members" in federation.ask("invite", "friend", home="hospital-a", code=2)
     run = federation.ask("submit", "plan.toml").strip()
     assert "may not stop it" in federation.ask("stop", run, home="hospital-a", code=2)
     federation.ask("stop", run)
-    assert "set [limits] retention in" in federation.ask("delete", run, home="hospital-a", code=2)
+    assert "stores no run" in federation.ask("delete", "0" * 16, home="hospital-a", code=2)
 
 
 @pytest.mark.slow

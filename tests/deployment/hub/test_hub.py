@@ -208,7 +208,7 @@ def test_metrics_report_queued_messages_and_workers(tmp_path: Path) -> None:
             await fed.until(lambda: get_record(fed, run).round, "it runs")
             assert "hansa_workers 1.0" in daemon.lifecycle.scrape_metrics(fed.hub)
             node = fed.nodes["node-0"]
-            node.mailbox.hold(Body("t", 7, None, node.spool.write([b"x" * 7])))
+            node.mailbox.put("away", run, "node-0", "away", Body("t", 7, None, node.spool.write([b"x" * 7])))
             node.settings = replace(node.settings, policy=replace(node.settings.policy, max_epsilon={"*": 8.0}))
             node.budgets.spent = lambda data: 6.0  # type: ignore[method-assign]
             assert {

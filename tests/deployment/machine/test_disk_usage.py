@@ -1,4 +1,4 @@
-"""What lies on the disk after runs and fetches is what the quota counts."""
+"""What lies on the disk after runs and fetches is measured, and only messages count towards the spool."""
 
 import asyncio
 import contextlib
@@ -8,10 +8,9 @@ from dataclasses import replace
 import pytest
 
 from hansa.deployment.machine import disk_usage
-from hansa.deployment.operations.doctor.machine import check_usage
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.process.spool import Spool
-from hansa.deployment.store import Database, Mailbox
+from hansa.deployment.store import Database, Journal, Mailbox
 from hansa.deployment.transport import rpc
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import LinkError
@@ -35,8 +34,8 @@ def storage(tmp_path):
         yield spool, Mailbox(database, spool)
 
 
-def test_folders_of_ended_runs_count_towards_the_quota(tmp_path, storage):
-    _, mailbox = storage
+def test_files_of_ended_runs_do_not_count_towards_the_spool(tmp_path, storage):
+    spool, mailbox = storage
     for folder in ("state/ended/party-a", "logs/ended", "state/running"):
         (tmp_path / folder).mkdir(parents=True)
         (tmp_path / folder / "file").write_bytes(bytes(300))
@@ -45,8 +44,14 @@ def test_folders_of_ended_runs_count_towards_the_quota(tmp_path, storage):
     asyncio.run(disk_usage.account(tmp_path, mailbox, metrics, ["running"]))
     assert metrics.home_bytes.value("run-files") == 900
     assert disk_usage.measure_home(tmp_path).total() == measure(tmp_path)
-    assert list(check_usage(tmp_path, 1000)) and not list(check_usage(tmp_path, 2000))
+    assert disk_usage.measure_run_files(tmp_path, "ended") == 600
 
+    result, state, message = (Body("tag", 600, None, spool.write([bytes(600)])) for _ in range(3))
+    mailbox.hold(result)
+    Journal(mailbox._db, mailbox).restore_state("ended", "party-a", "client", state)
+    mailbox.require_room("hub", 1000, 1000, whole=True)
+
+    mailbox.put("hub", "running", "party-a", "server", message)
     mailbox.require_room("hub", 400, 1000, whole=True)
     with pytest.raises(LinkError, match="spool is full"):
         mailbox.require_room("hub", 401, 1000, whole=True)

@@ -495,7 +495,7 @@ def test_node_deletes_expired_runs_at_start(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, iris(2), limits=SHORT_NODE, clock=lambda: now[0]) as fed:
             node = fed.nodes["node-1"]
-            run = await fed.submit(FEDAVG, server="node-1")
+            run = await fed.submit(FEDAVG)
             await fed.end(run)
             await fed.until(lambda: node.runs.state(run) == "ended", "the node receives the End")
             content = b"a large model"

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from hansa.core.message import encode
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Mailbox, Parcel
+from hansa.deployment.transport import link as link_module
 from hansa.deployment.transport.link import Link
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.packets import Refused, Sending
@@ -30,6 +31,7 @@ class Hub:
         folder.mkdir(exist_ok=True)
         self.folder = folder
         self.numbers: dict[str, int] = {}
+        self.failed: dict[str, str] = {}
         self.loop = asyncio.Runner()
         self.open()
 
@@ -48,6 +50,9 @@ class Hub:
 
     def refused(self, peer: str, refused: Refused) -> None:
         raise AssertionError
+
+    def fail_for_space(self, run: str, cause: str) -> None:
+        self.failed[run] = cause
 
     def link(self, peer: str, whole: bool = False) -> Link:
         if peer not in self.links:
@@ -165,6 +170,19 @@ def test_quota_survives_restart(hub: Hub) -> None:
     hub.open()
     assert hub.send("flood", 50) != ""
     assert hub.send("modest", 500) == ""
+
+
+def test_wait_for_the_space_of_other_runs_is_long_but_ends(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link_module, "CHECKPOINT_PATIENCE", 0.0)
+    hub.numbers["first"] = 100
+    assert hub.send("first", 800) == ""
+    assert "retry later" in hub.send("second", 300) and not hub.failed
+
+    monkeypatch.setattr(link_module, "ROOM_PATIENCE", 0.0)
+    assert hub.send("second", 300) == "", "the stream stays open"
+    (cause,) = hub.failed.values()
+    assert "other messages fill [limits] spool of 1 kB" in cause
+    assert hub.usage("second") == 0
 
 
 def test_hub_may_use_whole_node_spool(hub: Hub) -> None:

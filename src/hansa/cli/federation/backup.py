@@ -55,15 +55,22 @@ def backup(
 
 
 def restore(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="An archive from 'hansa backup'.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="An archive from 'hansa backup', or a fetched run's folder.")
+    ],
     home: Home = None,
     json: Json = False,
 ) -> None:
-    """Restore a backup into a new home.
+    """Restore a backup, or a fetched part of a model.
 
-    The original home must never run again.
+    A backup needs a new home, and the original one must never run again. From the folder that 'hansa fetch' wrote for a
+    vertical training, a running node loads its part of the model again.
     """
     home_dir = home_of(home, "hansa restore")
+    if file.is_dir() or file.suffix == ".safetensors":
+        _restore_part(home_dir, file if file.is_dir() else file.parent, json)
+        return
+
     from hansa.deployment.operations import restore as restoration
 
     restored = restoration.restore(file, home_dir, time.time())
@@ -74,6 +81,16 @@ def restore(
     show(f"restored {_describe(restored.manifest)} into {home_dir}")
     _print_recovered_runs(restored)
     _print_next_steps(restored, same_home(home))
+
+
+def _restore_part(home: Path, folder: Path, json: bool) -> None:
+    from hansa.deployment.node.fetched_parts import restore_part
+
+    run, party = restore_part(home, folder)
+    if json:
+        emit({"run": run, "party": party})
+    else:
+        show(f"restored the model part of {party} in run {run}; predictions can use it again")
 
 
 def _losses_to_json(restored: Restored) -> dict[str, object]:

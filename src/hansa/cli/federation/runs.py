@@ -14,7 +14,7 @@ from hansa.cli.home import Home, date, hint, home_of, same_home, table, terminal
 from hansa.cli.output import VERBOSITY, Json, Quiet, Verbose, emit, show, show_step
 from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
-from hansa.errors import HansaError, NotAuthorized, join_names
+from hansa.errors import HansaError, join_names
 
 if TYPE_CHECKING:
     from hansa.artifacts.saved_run import SavedRun
@@ -26,11 +26,12 @@ if TYPE_CHECKING:
 DEFAULT_LIMIT = 20
 """The number of runs listed without ``--all``."""
 _PERSONAL = "personalized model"
+_PART = "this site's part of the model"
 _RESULT_FILES = {
     "model.safetensors": "model",
     "personal.safetensors": _PERSONAL,
     "personal-*": "this site's own model",
-    "part-*": "this site's part of the model",
+    "part-*": _PART,
     "result-*": "result",
 }
 """The label of each kind of result, by the pattern of its file name."""
@@ -146,9 +147,11 @@ def stop(run: Run, home: Home = None, json: Json = False) -> None:
 
 
 def delete(run: Run, home: Home = None, json: Json = False) -> None:
-    """Delete a finished run from the hub.
+    """Delete a finished run from the hub, or from your node.
 
-    Deletes the run's model, metrics and checkpoints, also those of a driver on this machine. Nodes, fetched folders and backups keep their copies.
+    In a node's home, it deletes the node's results, model or model part, saved states and logs of the run. In any other,
+    it deletes the model, metrics and checkpoints at the hub, and those of a driver on this machine. Other machines,
+    fetched folders and backups keep their copies. A run cannot be deleted while another one uses it.
     """
     home_dir = home_of(home, "hansa delete")
     from hansa.deployment import client
@@ -157,10 +160,8 @@ def delete(run: Run, home: Home = None, json: Json = False) -> None:
 
     credentials = client.credentials_at(home_dir)
     if credentials.identity.kind == "node":
-        raise NotAuthorized(
-            "hansa delete removes a run from the hub, which only its submitter or an operator may do; "
-            f"to delete this node's copies of finished runs, set [limits] retention in {home_dir / 'node.toml'}"
-        )
+        _delete_at_node(home_dir, run, json)
+        return
 
     view = client.find_run(credentials, run)
     client.ask(credentials, api.ForgetRun(view.run), api.Done)
@@ -171,6 +172,24 @@ def delete(run: Run, home: Home = None, json: Json = False) -> None:
     else:
         show(f"Deleted {view.run} ({printable(view.name)}, {view.status})")
         hint("nodes, fetched folders and backups keep their copies")
+
+
+def _delete_at_node(home: Path, run: str, json: bool) -> None:
+    """Have the node in ``home`` delete a run, and print what that has freed."""
+    from hansa.config.units import format_size
+    from hansa.deployment.node import owner_socket
+    from hansa.deployment.node.stored_run_messages import Deleted, DeleteRun
+
+    deleted = owner_socket.ask(home, DeleteRun(run), Deleted)
+    total = sum(deleted.freed.values())
+    if json:
+        emit({"forgotten": deleted.run, "bytes": total, "freed": deleted.freed})
+        return
+
+    show(f"Deleted {deleted.run} ({printable(deleted.name)}) from this node, which frees {format_size(total)}")
+    for content, size in deleted.freed.items():
+        show(f"  {content}: {format_size(size)}")
+    hint("the hub, other nodes, fetched folders and backups keep their copies")
 
 
 def fetch(
@@ -364,7 +383,7 @@ def _explain_remainder(credentials: Credentials, view: RunView, node: str, label
         labels: the kinds of result that were fetched, as ``_RESULT_FILES`` calls them.
     """
     from hansa.deployment.outputs.locations import describe_remainder, locate_results
-    from hansa.deployment.wire.results import PERSONALIZED_MODEL
+    from hansa.deployment.wire.results import MODEL_PART, PERSONALIZED_MODEL
 
     if view.status != "completed":
         return [] if labels else [f"no result was fetched: the run is {view.status}"]
@@ -378,4 +397,11 @@ def _explain_remainder(credentials: Credentials, view: RunView, node: str, label
     if expects_personal_model and _PERSONAL not in labels:
         reason = "this site has no state from any round" if "model" in labels else "it needs the global model"
         sentences.append(f"no {_PERSONAL} was written: {reason}")
+
+    expects_part = any(result.holds == MODEL_PART and node in result.hosts for result in results)
+    if expects_part and _PART not in labels:
+        sentences.append(
+            f"no {MODEL_PART} was written: this node no longer has it; load one that you fetched earlier with: hansa"
+            " restore FOLDER"
+        )
     return sentences

@@ -103,6 +103,7 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
     "resumed": ("{by} resumed the run",),
     "released": ("{by} released {name} from the run",),
     "forgot": ("{by} deleted the run {run}", "The run {run} was deleted"),
+    "part-restored": ("{by} restored the model part of {party} from a fetched folder",),
     "invited": ("{by} invited the {member} {name}",),
     "certified": ("The {member} {name} received a certificate",),
     "readmitted": ("The {member} {name} renewed its certificate, which had expired on {expired}",),

@@ -113,7 +113,7 @@ def scrape_metrics(machine: Hub | Node) -> str:
     sample_gauges(machine)
     metrics.workers.set(machine.supervisor.programs())
     metrics.waiting.set(machine.mailbox.count())
-    metrics.spool_bytes.set(machine.mailbox.spooled() + machine.mailbox.run_file_bytes)
+    metrics.spool_bytes.set(machine.mailbox.count_message_bytes())
     metrics.spool_limit.set(machine.settings.limits.spool)
 
     if is_node(machine):

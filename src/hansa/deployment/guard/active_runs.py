@@ -325,7 +325,7 @@ class ActiveRuns:
 
     def enforce_policy(self) -> None:
         """Withdraw from each active run that the reloaded policy no longer allows, as a restart would."""
-        for run, active_run in list(self._active.items()):
+        for run in list(self._active):
             offer = self._runs.offer(run)
             start = self._runs.start(run)
             described = self._runs.described(run)
@@ -334,17 +334,26 @@ class ActiveRuns:
             try:
                 self._check_policy(offer, start, described)
             except HansaError as error:
-                self._decline(offer, error)
-                self.end(End(run, active_run.spec.attempt, "failed", packets.sentence(str(error))))
-                self._on_slot_freed()
+                self.withdraw(run, error)
+
+    def withdraw(self, run: str, error: HansaError, remedy: str = "") -> None:
+        """End this node's part in an active run, and tell the hub why. The error must not depend on the node's data."""
+        offer = self._runs.offer(run)
+        self._decline(offer, error, remedy)
+        self.end(End(run, offer.attempt, "failed", packets.sentence(str(error))))
+        self._on_slot_freed()
 
     def _find_input_runs(self, offer: Offer) -> dict[str, tuple[str, str]]:
-        """Return the ID and plan of each earlier run that an offer uses as input, limited to the same submitter's runs."""
+        """Return the ID and plan of each earlier run that an offer uses as input, limited to the same submitter's runs.
+
+        A run that was restored from a fetched folder has only its submitter's name, without the kind of member.
+        """
+        _, _, member = offer.submitter.rpartition("/")
         input_offers = {name: self._runs.offer(run) for name, run in offer.inputs.items() if self._runs.state(run)}
         return {
             name: (earlier.run, earlier.plan)
             for name, earlier in input_offers.items()
-            if earlier.submitter == offer.submitter
+            if earlier.submitter in (offer.submitter, member)
         }
 
     def end(self, end: End) -> None:
@@ -440,7 +449,7 @@ class ActiveRuns:
         """Return whether this node hosts any of these parties."""
         return any(offer.hosts.get(name) == self._name for name in names)
 
-    def _decline(self, offer: Offer, error: HansaError) -> None:
+    def _decline(self, offer: Offer, error: HansaError, remedy: str = "") -> None:
         """Tell the hub that this node's parties withdraw from a run that they had accepted."""
         self._log.warning("run refused", run=offer.run, kind=type(error).__name__, reason=str(error))
         self._audit.append("refused", run=offer.run, reason=str(error))
@@ -453,6 +462,7 @@ class ActiveRuns:
                     party=party,
                     kind=type(error).__name__,
                     cause=packets.sentence(str(error)),
+                    remedy=remedy,
                     fatal=True,
                 )
                 self._egress.send_to_hub(trouble)

@@ -30,7 +30,7 @@ from hansa.core.party.intake import MODEL_OFFERS, FinalModel, ModelOffer, Releas
 from hansa.core.protocol import OWNER
 from hansa.deployment.audit_log.writer import AuditLog, detach
 from hansa.deployment.catalogue.directory import Directory
-from hansa.deployment.hub import coordinators, membership
+from hansa.deployment.hub import coordinators, membership, stored_runs
 from hansa.deployment.hub.cosigning import Cosigning
 from hansa.deployment.hub.fleet_releases import FleetReleases
 from hansa.deployment.hub.grace_period import GracePeriod
@@ -366,9 +366,11 @@ class Hub:
         """Delete a finished run: its result, its programs' saved state, its events and its files.
 
         Raises:
-            ConfigError: the run has not ended.
+            ConfigError: the run has not ended, or is the input of one that has not.
         """
-        self.retention.forget(run, _deletion_fields(self.runs.require_over(run), by))
+        record = self.runs.require_over(run)
+        stored_runs.require_unused(self.runs.table, run)
+        self.retention.forget(run, _deletion_fields(record, by))
 
     def _erase_run(self, run: str) -> None:
         self.runs.forget(run)
@@ -390,9 +392,10 @@ class Hub:
         self.supervisor.deliver(record.run, OWNER, party, Body(ReleaseDecision.tag, len(frame), frame))
 
     def _list_expired_runs(self, until: float, limit: int) -> list[tuple[str, Mapping[str, str]]]:
-        """Return up to ``limit`` runs that ended before ``until``, each with the audit log fields for its deletion."""
+        """Return up to ``limit`` runs that expired by ``until``, each with the audit log fields for its deletion."""
         by = f"the hub, as [limits] retention is {self.settings.limits.retention / 86400:g} days"
-        return [(record.run, _deletion_fields(record, by)) for record in self.runs.table.ended_before(until, limit)]
+        expired = stored_runs.list_expired(self.runs.table, until, limit)
+        return [(record.run, _deletion_fields(record, by)) for record in expired]
 
     # Membership.
 
@@ -822,6 +825,11 @@ class Hub:
         self.metrics.refusals.add("by-a-node")
         self.log.warning("node rejected a message", peer=peer, run=refused.run or None, reason=refused.reason)
         self.runs.running.refused(refused.run, peer, refused.reason)
+
+    def fail_for_space(self, run: str, cause: str) -> None:
+        """End a run because the hub's spool cannot hold one of its messages."""
+        self.log.error("no space for a message", run=run, reason=cause)
+        self.runs.running.fail_for_space(run, cause)
 
     def _run_ended(self, run: str) -> None:
         for link in self._links.values():

@@ -57,7 +57,7 @@ from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Body, Failed, Ready
 from hansa.deployment.worker.data.binding import ARCHIVES, make_schema_entries, make_shape_entries
-from hansa.errors import ConfigError, MessageError, MessageRefused, limit_round, nearest
+from hansa.errors import ConfigError, MessageError, MessageRefused, OversizedMessage, limit_round, nearest
 
 LOST_AFTER: Final = 600.0
 """Seconds after which an offline peer is dropped, and a run that cannot pause fails without a node that it needs."""
@@ -540,6 +540,11 @@ class Running:
                 self._charge_quota(self._run_events.get(run), node, len(reason))
                 rejected = events.MessageRejected(reason)
                 self._table.add_event(self._run_events.clock(), run, rejected.kind, str(rejected), node, code=rejected)
+
+    def fail_for_space(self, run: str, cause: str) -> None:
+        """Fail a running run, because the hub's spool cannot hold one of its messages."""
+        remedy = f"ask the hub's operator to raise [limits] spool in hub.toml, then: hansa resume {run}"
+        self._end(run, failed(OversizedMessage.__name__, f"the hub has no space: {cause}", remedy=remedy))
 
     def _charge_quota(self, record: Record, party: str, size: int) -> None:
         """Charge a message to a party's quota.

@@ -1,9 +1,4 @@
-"""The space that a home takes, by part, and the files in it that no database row accounts for.
-
-The mailbox counts the spool's frames as they come and go. Workers write each run's folders by themselves, so those are
-measured at intervals, and are charged to the spool's quota once their run has ended. A running one is exempt, because
-its own files could otherwise block the messages that it needs in order to end.
-"""
+"""The space that a home takes, by part, and the files in it that no database row accounts for."""
 
 from __future__ import annotations
 
@@ -47,6 +42,11 @@ def measure_home(home: Path) -> Counter[str]:
     return sizes
 
 
+def measure_run_files(home: Path, run: str) -> int:
+    """Return the size of a run's folders, such as its logs and what its scripts have saved, in bytes."""
+    return sum(_measure(home / folder / run) for folder in RUN_FOLDERS)
+
+
 async def account_periodically(
     home: Path, mailbox: Mailbox, metrics: Metrics, list_running: Callable[[], Collection[str]]
 ) -> None:
@@ -58,7 +58,7 @@ async def account_periodically(
 
 
 async def account(home: Path, mailbox: Mailbox, metrics: Metrics, running: Collection[str]) -> None:
-    """Delete what killed processes have left, export the home's size, and charge the folders of ended runs to the quota."""
+    """Delete what killed processes have left, and export the home's size."""
     for folder in _find_stale(home, f"{DOCTOR_PREFIX}*"):
         await asyncio.to_thread(remove_folder, folder)
 
@@ -72,10 +72,6 @@ async def account(home: Path, mailbox: Mailbox, metrics: Metrics, running: Colle
     sizes = await asyncio.to_thread(measure_home, home)
     for part, size in sizes.items():
         metrics.home_bytes.set(size, part)
-
-    in_use = [home / folder / run for folder in RUN_FOLDERS for run in running]
-    bytes_in_use = await asyncio.to_thread(lambda: sum(_measure(folder) for folder in in_use))
-    mailbox.run_file_bytes = max(0, sizes["run-files"] - bytes_in_use)
 
 
 def _find_part(name: str) -> str:

@@ -12,7 +12,13 @@ from hansa.deployment.process.http_client import check_url
 from hansa.errors import ConfigError
 
 EventType = Literal[
-    "approval.pending", "run.finished", "certificate.expiring", "node.offline", "node.online", "node.unhealthy"
+    "approval.pending",
+    "run.finished",
+    "certificate.expiring",
+    "service.expiring",
+    "node.offline",
+    "node.online",
+    "node.unhealthy",
 ]
 Format = Literal["standard", "slack", "mattermost", "teams", "discord"]
 _DEFAULT_EVENTS: Final[tuple[EventType, ...]] = ("approval.pending", "run.finished", "certificate.expiring")

@@ -37,7 +37,8 @@ RUN_FOLDERS: Final = (STATE_FOLDER, LOG_FOLDER, SIGNATURE_FOLDER, SURVEY_FOLDER,
 _RUN: Final = re.compile(r"[0-9a-f]{16}")
 
 Due = Callable[[float, int], list[tuple[str, Mapping[str, str]]]]
-"""Maps (cutoff time, limit) to at most that many runs that ended by the cutoff, each with its audit log record."""
+"""Maps (cutoff time, limit) to at most that many runs that ended by the cutoff and that nobody needs, each with its audit
+log record."""
 
 
 @final

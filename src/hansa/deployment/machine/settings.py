@@ -107,8 +107,9 @@ class NodeLimits:
         max_run_time: maximum duration of a run, in seconds.
         max_concurrent_runs: maximum number of concurrent runs; further ones are queued. Queries without code have as many
             slots of their own, and so have prediction services with a period.
-        spool: capacity in bytes of the folder for in-flight messages and results.
-        retention: retention period in seconds for finished runs and their results; 0 keeps them forever.
+        spool: the bytes that large messages may take on the disk. Results, checkpoints and logs do not count.
+        retention: retention period in seconds for finished runs and their results; 0 keeps them forever. Models, model
+            parts and the inputs of other runs stay.
         inherit_env: patterns of the environment variables that workers and scripts inherit, besides the settings of
             common ML libraries. Credentials such as ``HF_TOKEN`` must be listed.
         data_load_timeout: timeout in seconds for loading a dataset when a run is offered.
@@ -264,8 +265,9 @@ class HubLimits:
         max_runs_per_submitter: maximum number of unfinished runs per submitter; further ones are rejected.
         max_message_size: maximum size in bytes of a message, and hence of a model.
         memory, max_cpu_time: limits per worker, as for a node.
-        spool: capacity in bytes of the folder for in-flight messages and results.
+        spool: the bytes that large messages may take on the disk. Results, checkpoints and logs do not count.
         retention: retention period in seconds for finished runs, their results and checkpoints; 0 keeps them forever.
+            The inputs of other runs stay, and so do runs whose model is on the nodes.
         join_timeout: seconds that a new run waits for its parties.
         max_run_time: maximum duration of a run in seconds, regardless of its plan.
         connections: maximum number of open connections.

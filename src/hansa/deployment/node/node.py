@@ -55,6 +55,7 @@ from hansa.deployment.machine.signatures import Signatures
 from hansa.deployment.machine.state_versions import StateVersions
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor, Workers
 from hansa.deployment.machine.tracing import ProgramSpans
+from hansa.deployment.node import stored_runs
 from hansa.deployment.node.checkpoints import NodeCheckpoints
 from hansa.deployment.node.own_comparisons import OwnComparisons
 from hansa.deployment.node.owner_requests import OwnerRequests
@@ -97,6 +98,7 @@ from hansa.errors import (
     LinkError,
     MessageError,
     MessageRefused,
+    OversizedMessage,
     StoreError,
     TrustError,
     Unreachable,
@@ -161,6 +163,7 @@ class Node:
         add_span: AddSpan | None = None,
     ) -> None:
         self.settings = settings
+        self.workers = workers
         self.log = log
         self.metrics = metrics
         self.clock = clock
@@ -880,6 +883,11 @@ class Node:
         self.metrics.refusals.add("by-the-hub")
         self.log.warning("the hub refused a message", run=refused.run or None, reason=refused.reason)
 
+    def fail_for_space(self, run: str, cause: str) -> None:
+        """Withdraw from a run because this node's spool cannot hold one of its messages."""
+        remedy = f"ask the owner of {self.name} to raise [limits] spool in node.toml, then: hansa resume {run}"
+        self.active_runs.withdraw(run, OversizedMessage(f"{self.name} has no space: {cause}"), remedy)
+
     def _control(self, message: Any) -> None:
         """Handle a control message from the hub. A ``Start`` or ``End`` of another attempt is ignored."""
         if isinstance(message, Offer):
@@ -918,9 +926,9 @@ class Node:
     # Finished runs.
 
     def _expired_runs(self, until: float, limit: int) -> list[tuple[str, Mapping[str, str]]]:
-        """Return up to ``limit`` runs that ended before ``until``, each with the audit log fields for its deletion."""
+        """Return up to ``limit`` runs that expired by ``until``, each with the audit log fields for its deletion."""
         entry = {"by": f"this node, as [limits] retention is {self.settings.limits.retention / 86400:g} days"}
-        return [(run, entry) for run in self.runs.ended_before(self.clock(), until, limit)]
+        return [(run, entry) for run in stored_runs.list_expired(self.runs, self.name, self.clock(), until, limit)]
 
     def _erase(self, run: str) -> None:
         """Delete what the node stores of a finished run: its results, journal, messages and record."""

@@ -89,6 +89,8 @@ class OwnComparisons:
         is_language_model = described is not None and described.summary.safeguards.trains_language_model
         if shape is not None and shape.is_lazy and not is_language_model:
             return "the data is read lazily or by a program, and the comparison needs a table or arrays"
+        if not offer.data:
+            return "the model was restored from a fetched folder, which does not say what data it was trained on"
         if offer.data not in self.settings().data:
             return f"node.toml no longer binds the dataset {offer.data!r}"
 

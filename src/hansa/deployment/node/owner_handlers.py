@@ -48,6 +48,8 @@ from hansa.deployment.node.owner_messages import (
 )
 from hansa.deployment.node.refusals.messages import AcceptChange, ListRefused
 from hansa.deployment.node.release_handlers import answer_release, list_releases, release_log, show_log
+from hansa.deployment.node.stored_run_handlers import delete_run, restore_part
+from hansa.deployment.node.stored_run_messages import DeleteRun, RestorePart
 from hansa.deployment.store.digests import list_results, list_states, require_intact
 from hansa.deployment.wire.api import Done, RecordBackup
 from hansa.deployment.wire.worker_messages import ComparisonState
@@ -63,6 +65,12 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
         if stored.results or stored.state:
             node.audit.append("fetched", run=request.run, by="owner")
         return stored
+
+    if isinstance(request, DeleteRun):
+        return await delete_run(node, request.run)
+
+    if isinstance(request, RestorePart):
+        return await restore_part(node, request)
 
     if isinstance(request, ShowDataWarnings):
         review = node.runs.review(request.run)
@@ -185,7 +193,7 @@ def _list_local_results(node: Node, run: str) -> KeptList:
     start_message = node.runs.start(run)
     described = node.runs.described(run)
     if start_message is None or described is None:
-        return KeptList(results)
+        return KeptList(results, party=node.name, code=importable(node.settings.policy))
 
     role = next((role for role, names in start_message.roles.items() if node.name in names), "")
 

@@ -21,6 +21,7 @@ from hansa.deployment.guard.standing.owner_messages import ApproveStanding, List
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.node.comparison_messages import ShowComparison, StartComparison
 from hansa.deployment.node.refusals.messages import AcceptChange, AdmitRun, ListRefused
+from hansa.deployment.node.stored_run_messages import DeleteRun, RestorePart
 from hansa.deployment.wire.api import RecordBackup
 from hansa.deployment.wire.worker_messages import Body
 from hansa.privacy.statement import Statement
@@ -260,5 +261,7 @@ OWNER_REQUESTS: Final = (
     ListRefused,
     AcceptChange,
     AdmitRun,
+    DeleteRun,
+    RestorePart,
 )
 """Every request that a node accepts from its owner."""

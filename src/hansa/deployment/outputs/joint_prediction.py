@@ -15,12 +15,11 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.outputs import fetching
 from hansa.deployment.outputs.locations import locate_results
 from hansa.deployment.wire import api
-from hansa.deployment.wire.results import RoleResult
+from hansa.deployment.wire.results import MODEL_PART, RoleResult
 from hansa.errors import ConfigError
 from hansa.plan.prediction import derive_prediction_plan
 from hansa.plan.resolved import omit_defaults
 
-MODEL_PART: Final = "model part"
 _SERVICE_DAYS: Final = 90
 
 

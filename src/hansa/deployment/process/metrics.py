@@ -204,7 +204,7 @@ class Metrics:
             "hansa_link_connected", "1 if this node is connected to its hub, otherwise 0.", known=False
         )
         self.waiting = Gauge("hansa_messages_waiting", "Messages queued for delivery to other machines.")
-        self.spool_bytes = Gauge("hansa_spool_bytes", "Size of the spool and of the ended runs' folders, in bytes.")
+        self.spool_bytes = Gauge("hansa_spool_bytes", "Size of the large messages in the spool, in bytes.")
         self.home_bytes = Gauge("hansa_home_bytes", "Size of the home by part, in bytes.", {"part": 8})
         self.spool_limit = Gauge("hansa_spool_limit_bytes", "Capacity of the spool, in bytes.")
         self.privacy_spent = Gauge(

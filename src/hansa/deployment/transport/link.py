@@ -23,12 +23,14 @@ import asyncio
 import contextlib
 import mmap
 import secrets
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol, TypeAlias, final
 
+from hansa.config.units import format_size
 from hansa.core.message import Message, decode, encode
 from hansa.core.platforms import release_pages
 from hansa.deployment.process.spool import Draft, Spool
@@ -50,6 +52,10 @@ _MAX_BATCH_BYTES: Final = 1 << 18
 """Maximum total size of the bodies in a batch."""
 _CONTROL_LANE: Final = ""
 """The lane for messages that belong to no run's programs."""
+CHECKPOINT_PATIENCE: Final = 10.0
+"""Seconds for which a body waits for the space that its own run holds, in case a checkpoint is about to free it."""
+ROOM_PATIENCE: Final = 3600.0
+"""Seconds for which a body waits for any other space. Two runs that wait for each other's would never get it."""
 
 
 Refusal: TypeAlias = MessageError | TrustError
@@ -72,6 +78,10 @@ class Ingress(Protocol):
 
     def refused(self, peer: str, refused: Refused) -> None:
         """Handle the peer's rejection of a parcel that this machine sent."""
+        ...
+
+    def fail_for_space(self, run: str, cause: str) -> None:
+        """End a run that has lost a parcel, because the spool cannot hold it."""
         ...
 
 
@@ -122,7 +132,8 @@ class Link:
         database, mailbox, spool: the storage for parcels.
         ingress: accepts or rejects each parcel.
         largest: maximum body size, in bytes.
-        room: spool capacity in bytes. A peer that would exceed it, or its quota of it, has to wait and retry.
+        room: spool capacity in bytes. A peer that would exceed it, or its quota of it, has to wait and retry. A body
+            for which waiting does not help fails its run.
         whole: whether this peer may use the entire capacity, as a node's hub may, since it relays all other parties.
         send_slots: limits concurrent large sends across the machine; by default, across this link only.
     """
@@ -140,6 +151,7 @@ class Link:
     # By run: the send state of its lane, and the large body that is being received on it.
     _lanes: dict[str, _Outgoing] = field(default_factory=dict)
     _incoming: dict[str, _Incoming] = field(default_factory=dict)
+    _awaiting_room: dict[str, float] = field(default_factory=dict)  # since when its next large body has found no space
 
     # What waits to be written: lanes that may have parcels, transient messages, and the acknowledgement of each lane.
     _ready_lanes: deque[str] = field(default_factory=deque)
@@ -271,6 +283,7 @@ class Link:
             self._finish_send(run, lane)
 
         self.send_slots.leave((self.peer, run))  # the lane may be waiting for a slot
+        self._awaiting_room.pop(run, None)
 
         transfer = self._incoming.get(run)
         if transfer is not None and transfer.draft is not None:
@@ -552,13 +565,42 @@ class Link:
         if sending.offset:
             raise LinkError(f"{self.peer} resumed an unknown transfer at offset {sending.offset}")
 
-        self.mailbox.require_room(self.peer, sending.size, self.room, self.whole)
+        try:
+            self.mailbox.require_room(self.peer, sending.size, self.room, self.whole)
+        except LinkError:
+            cause = self._explain_lasting_lack_of_room(sending)
+            if not cause:
+                raise  # This closes the stream, and the peer sends the body again on the next one.
+
+            self._awaiting_room.pop(sending.run)
+            self._reject_large_body(parcel, sending, OversizedMessage(cause))
+            self.ingress.fail_for_space(sending.run, cause)
+            return
+
+        self._awaiting_room.pop(sending.run, None)
         in_flight = sum(transfer.draft is not None for transfer in self._incoming.values())
         if in_flight >= _MAX_PARTIAL_BODIES:
             raise LinkError(f"{self.peer} has more than {_MAX_PARTIAL_BODIES} large bodies in flight")
 
         self._incoming[sending.run] = _Incoming(parcel, sending, self.spool.draft(sending.size))
         self._update_incoming_bytes()
+
+    def _explain_lasting_lack_of_room(self, sending: Sending) -> str:
+        """Return why a body that the spool has just turned away will never fit; empty if a retry may succeed."""
+        now = time.monotonic()
+        waited = now - self._awaiting_room.setdefault(sending.run, now)
+        message = f"a message of {format_size(sending.size)}"
+        limit = f"[limits] spool of {format_size(self.room)}"
+
+        if sending.size > self.room:
+            return f"{message} exceeds {limit}"
+
+        fits_alone = self.mailbox.fits_beside_journal(self.peer, sending.run, sending.size, self.room, self.whole)
+        if not fits_alone and waited >= CHECKPOINT_PATIENCE:
+            return f"{message} does not fit into {limit} beside the other messages of its round"
+        if waited >= ROOM_PATIENCE:
+            return f"{message} has waited for an hour, because other messages fill {limit}"
+        return ""
 
     def _reject_large_body(self, parcel: Parcel, sending: Sending, refusal: Refusal) -> None:
         """Refuse a large body, and arrange for :meth:`_on_piece` to discard its pieces that are still in flight."""

@@ -10,6 +10,10 @@ from hansa.core.message import Message
 
 PERSONALIZED_MODEL: Final = "personalized model"
 """The value of :attr:`RoleResult.holds` for parties that keep a personalized model."""
+MODEL_PART: Final = "model part"
+"""The same for parties that keep their part of a model that is split across them."""
+MODEL_KINDS: Final = ("model", PERSONALIZED_MODEL, MODEL_PART, "transfer learning result")
+"""All values that stand for a trained model or a part of one."""
 
 
 class ListResults(Message, frozen=True):

@@ -34,7 +34,6 @@ from hansa.deployment.operations.doctor.machine import (
     check_memory_limit,
     check_software,
     check_spool,
-    check_usage,
 )
 from hansa.deployment.operations.doctor.network import check_clock_via_hub, check_port, check_remote_hub
 from hansa.deployment.operations.doctor.policy import check_policy
@@ -110,7 +109,6 @@ def check_node(home: Path, *, codebook: Mapping[str, Any] | None = None) -> Iter
     yield Diagnostic("ok", "settings", f"{home / 'node.toml'}")
     yield from check_start(home, settings)
     yield from check_spool(home, settings.limits.spool, NodeLimits().spool)
-    yield from check_usage(home, settings.limits.spool)
     yield from check_memory_limit(home, settings.limits.memory)
     yield from check_hardware(home, settings)
     yield from check_policy(settings)
@@ -143,7 +141,6 @@ def check_local_hub(home: Path, *, deep: bool) -> Iterator[Diagnostic]:
     yield Diagnostic("ok", "settings", f"{home / 'hub.toml'}")
     yield from check_storage(home, "hub", settings.store, deep=deep)
     yield from check_spool(home, settings.limits.spool, HubLimits().spool)
-    yield from check_usage(home, settings.limits.spool)
     yield from check_memory_limit(home, settings.limits.memory)
     yield from check_oidc(settings.oidc, home, console=settings.console)
 

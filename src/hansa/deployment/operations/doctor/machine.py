@@ -16,7 +16,6 @@ from typing import Final
 from hansa.core.platforms import WINDOWS
 from hansa.deployment.bundles.review import CheckHardware, HardwareReport
 from hansa.deployment.identity.files import advise_making_private, can_others_access, can_others_write
-from hansa.deployment.machine.disk_usage import measure_home
 from hansa.deployment.machine.gpus import select_gpus
 from hansa.deployment.machine.hardware import report_launcher, report_workers
 from hansa.deployment.machine.settings import NodeSettings
@@ -30,8 +29,6 @@ MIN_FREE_BYTES: Final = 100 * 10**6
 """Minimum free disk space for any run, in bytes."""
 RECOMMENDED_FREE_BYTES: Final = 2 * 2**30
 """Free disk space that suffices for small runs, in bytes. Used if the owner has set no spool limit."""
-_WARNING_SHARE: Final = 0.8
-"""The share of the spool's quota from which the doctor warns, as the Prometheus alert does."""
 
 
 def check_software() -> Iterator[Diagnostic]:
@@ -88,16 +85,6 @@ def check_spool(home: Path, limit: int, default: int) -> Iterator[Diagnostic]:
         text = f"{figures}, and in-flight messages need {required / 1e9:,.1f} GB; free up disk space"
 
     yield Diagnostic("warning", "disk", text)
-
-
-def check_usage(home: Path, limit: int) -> Iterator[Diagnostic]:
-    """Yield a warning with the size of each part of the home, if the spool's quota is nearly used up."""
-    sizes = measure_home(home)
-    used_share = (sizes["spool"] + sizes["run-files"]) / limit
-    if used_share > _WARNING_SHARE:
-        parts = ", ".join(f"{part} {size / 1e6:,.0f} MB" for part, size in sizes.most_common())
-        remedy = "raise it or set [limits] retention, because large messages wait once it is full"
-        yield Diagnostic("warning", "disk", f"{used_share:.0%} of [limits] spool is in use ({parts}); {remedy}")
 
 
 def check_memory_limit(home: Path, memory: int) -> Iterator[Diagnostic]:

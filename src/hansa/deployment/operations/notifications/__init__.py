@@ -1,1 +1,1 @@
-"""Notifications of a hub or node about pending approvals, finished runs and expiring certificates."""
+"""Notifications of a hub or node about pending approvals, finished runs and expiring certificates and services."""

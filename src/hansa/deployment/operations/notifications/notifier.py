@@ -7,6 +7,7 @@ data.
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -27,11 +28,13 @@ if TYPE_CHECKING:  # a node loads no hub, and a hub no node
     from hansa.deployment.node.node import Node
 
 CHECK_INTERVAL: Final = 600.0
-"""Maximum seconds between two checks of the certificates."""
+"""Maximum seconds between two checks of the certificates and of a node's services."""
 MEMBER_NOTICE = 14 * 86400.0
 """Seconds before its expiry at which a member's certificate is reported; see ``_compute_notice``."""
 AUTHORITY_NOTICE = 90 * 86400.0
 """The same for the CA's certificate."""
+SERVICE_NOTICE: Final = 14 * 86400.0
+"""Seconds before its end at which a service's approval is reported, unless a sixth of its period is less."""
 _ADVICE: Final = {
     "authority": "a new federation must be created before then",
     "hub": "it was not renewed; see the hub's log",
@@ -77,6 +80,8 @@ class Notifier:
     def __init__(self, machine: Hub | Node, home: Path) -> None:
         self._machine = machine
         settings = machine.settings.notifications
+        self._service_ends: dict[tuple[str, int], float] = {}  # by run and attempt
+        self._reported_services: set[tuple[str, int]] = set()
         self._webhook: Webhook | None = None
         if settings.url:
             self._webhook = Webhook(settings, home, machine.database, machine.clock)
@@ -91,7 +96,7 @@ class Notifier:
             machine.active_runs.on_finish = self._report_node_end
 
     async def run(self) -> None:
-        """Deliver notifications, and check the certificates and a hub's nodes, until cancelled."""
+        """Deliver notifications, and check the certificates, a node's services and a hub's nodes, until cancelled."""
         tasks = [asyncio.ensure_future(self._check_periodically())]
         if self._webhook is not None:
             tasks.append(asyncio.ensure_future(self._webhook.run()))
@@ -129,9 +134,49 @@ class Notifier:
             data={"kind": kind, "member": name, "expires": format_time(not_after)},
         )
 
+    def check_services(self) -> float:
+        """Report each service at a node whose approval is about to end, once. Return the seconds until the next check."""
+        node = self._machine
+        if not is_node(node):
+            return CHECK_INTERVAL
+
+        delay = CHECK_INTERVAL
+        for run, active_run in node.active.items():
+            described = node.runs.described(run)
+            period = 0.0 if described is None else described.summary.terms.period or 0.0
+            if not period:
+                continue
+
+            # The parties' clocks, which time the period, are recorded only at their steps. An estimate from an idle
+            # service is thus too late, so the earliest one counts.
+            key = (run, active_run.spec.attempt)
+            end = min(_estimate_service_end(node, run, period), self._service_ends.get(key, math.inf))
+            self._service_ends[key] = end
+
+            until_notice = end - min(SERVICE_NOTICE, period / 6) - node.clock()
+            if until_notice > 0:
+                delay = min(delay, max(1.0, until_notice))
+            elif key not in self._reported_services:
+                self._reported_services.add(key)
+                self._report_service_end(node, run, end)
+
+        return delay
+
+    def _report_service_end(self, node: Node, run: str, end: float) -> None:
+        offer = node.runs.offer(run)
+        summary = _RunSummary(run, offer.attempt, offer.name, _get_submitter(offer))
+        remedy = "its submitter can request a new period, which each owner approves again: hansa predict MODEL --serve"
+        node.log.warning("the approval of a service ends soon", run=run, ends=date(end), remedy=remedy)
+        self._send(
+            "service.expiring",
+            key=f"{run} {offer.attempt}",
+            text=f"the approval of the service in {summary.describe()} ends on {date(end)}; {remedy}",
+            data={**summary.to_fields(), "expires": format_time(end)},
+        )
+
     async def _check_periodically(self) -> None:
         while True:
-            delay = self.check_certificates()
+            delay = min(self.check_certificates(), self.check_services())
             await asyncio.sleep(delay)
 
     def _list_certificates(self) -> Iterator[_Validity]:
@@ -235,6 +280,14 @@ def sample_gauges(machine: Hub | Node) -> None:
     if not is_node(machine):
         for reason, n_nodes in count_unready_nodes(machine).items():
             machine.metrics.nodes_unready.set(n_nodes, reason)
+
+
+def _estimate_service_end(node: Node, run: str, period: float) -> float:
+    """Return the POSIX time at which an active service's period is over. A resumed one has used a part of it before."""
+    now = node.clock()
+    parties = [party for party, host in node.active[run].spec.hosts.items() if host == node.name]
+    used = max(node.journal.progress(run, party)[0] for party in parties)
+    return min(node.runs.began(run) or now, now - used) + period
 
 
 def _is_expiring(validity: _Validity, now: float) -> bool:

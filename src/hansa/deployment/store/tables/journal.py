@@ -172,6 +172,11 @@ class Journal:
         state = self._state(run, party)
         return (rows[0][0], state) if rows and state is not None else None
 
+    def restore_state(self, run: str, party: str, role: str, state: Body) -> None:
+        """Store the final state of a party in a completed run, for :meth:`last_state`."""
+        self.enter(run, party, role)
+        self._store_state(run, party, state)
+
     def give(self, run: str, name: str, file: Body) -> None:
         """Store an input model file under the plan's name for it, until the run completes or is deleted."""
         self._store_state(run, INPUT_PREFIX + name, file)

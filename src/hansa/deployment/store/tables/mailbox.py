@@ -37,6 +37,8 @@ _MAX_EPOCHS: Final = 16
 _MAX_CACHED_PARCELS: Final = 4
 _MAX_CACHED_BYTES: Final = 1 << 16
 """A lane with more parcels, or with a larger inline body, is read from the database, so that a backlog takes no memory."""
+_MESSAGE_BLOBS: Final = "SELECT blob FROM outbox UNION SELECT blob FROM deliveries UNION SELECT blob FROM steps"
+"""Selects the blobs that count towards the spool's capacity: those of queued messages, and of the programs' journals."""
 
 
 @final
@@ -72,7 +74,6 @@ class Mailbox:
     Attributes:
         epoch: this database's epoch.
         incoming: per peer, the bytes of bodies that are in flight and not yet fully received.
-        run_file_bytes: the size of the ended runs' folders, which share the spool's capacity.
     """
 
     def __init__(self, database: Database, spool: Spool, *, on_duplicate: Callable[[], None] = lambda: None) -> None:
@@ -89,7 +90,6 @@ class Mailbox:
         self._pinned: set[str] = set()  # blobs that are in use, although no row may refer to them
         self._charged_peer = ""  # within `brought_by`, the peer to which `hold` charges new blobs
         self.incoming: dict[str, int] = {}
-        self.run_file_bytes = 0
         self.epoch = self.epoch_of("")
 
     def listen(self, peer: str, wake: Callable[[str], None] | None) -> None:
@@ -402,6 +402,14 @@ class Mailbox:
         """Return the total size of the referenced blobs, in bytes."""
         return int(self._db.read("SELECT COALESCE(SUM(size), 0) FROM blobs")[0][0])
 
+    def count_message_bytes(self) -> int:
+        """Return the bytes that count towards the spool's capacity.
+
+        Results and saved states do not, because they stay until their run is deleted, and no wait would free their space.
+        """
+        ((size,),) = self._db.read(f"SELECT COALESCE(SUM(size), 0) FROM blobs WHERE name IN ({_MESSAGE_BLOBS})")  # noqa: S608 - constant SQL
+        return int(size)
+
     @contextlib.contextmanager
     def brought_by(self, peer: str) -> Iterator[None]:
         """Charge files that get their first reference in this block to ``peer``."""
@@ -433,11 +441,10 @@ class Mailbox:
             peer,
         )
         usage = stored_bytes + self.incoming.get(peer, 0)
-        free = room - self.spooled() - self.run_file_bytes - sum(self.incoming.values())
+        free = room - self.count_message_bytes() - sum(self.incoming.values())
         if size > free:
             raise LinkError(f"the spool is full: no space for {size} more bytes of {room}; retry later")
-        exceeds_threshold = usage > 0 and usage + size > free - size
-        if exceeds_threshold and not whole:
+        if _exceeds_threshold(usage, size, free) and not whole:
             raise LinkError(
                 f"spool quota exceeded: '{peer}' holds {usage} bytes and {free} of {room} are free; retry the {size} "
                 "bytes later"
@@ -447,6 +454,21 @@ class Mailbox:
         if free - size < self._spool.spare:
             with reporting("cleanup", "spare files of the spool not deleted"):
                 self._spool.trim(free - size)
+
+    def fits_beside_journal(self, peer: str, run: str, size: int, room: int, whole: bool) -> bool:
+        """Return whether :meth:`require_room` would admit a body of ``run`` if only that run's journal were left.
+
+        A program keeps what it has received until its next checkpoint, which it may not reach without this body.
+        """
+        rows = self._db.read(
+            "SELECT size, peer FROM blobs LEFT JOIN blob_sources ON blob_sources.name = blobs.name WHERE blobs.name IN"
+            " (SELECT blob FROM deliveries WHERE run = ? UNION SELECT blob FROM steps WHERE run = ?)",
+            run,
+            run,
+        )
+        free = room - sum(blob_size for blob_size, _ in rows)
+        usage = sum(blob_size for blob_size, source in rows if source == peer)
+        return size <= free and (whole or not _exceeds_threshold(usage, size, free))
 
     def blobs(self) -> list[str]:
         """Return the names of the referenced blobs."""
@@ -473,3 +495,8 @@ class Mailbox:
         wake = self._wake.get(peer)
         if wake is not None:
             wake(run)
+
+
+def _exceeds_threshold(usage: int, size: int, free: int) -> bool:
+    """Return whether a peer that holds ``usage`` bytes would, with ``size`` more, hold more than then remains free."""
+    return usage > 0 and usage + size > free - size

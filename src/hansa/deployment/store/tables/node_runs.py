@@ -131,6 +131,13 @@ class NodeRunTable:
             now,
         )
 
+    def add_completed(self, offer: Offer, described: Described, start: Start, now: float) -> None:
+        """Store a run whose result was restored. It has no start time, because it has used no data since."""
+        self.add(offer, now)
+        self.keep_described(offer.run, described)
+        self._db.write("UPDATE node_runs SET start = ? WHERE run = ?", encode(start), offer.run)
+        self.set_state(offer.run, "ended")
+
     def recall(self, name: str) -> None:
         """Mark a machine as revoked in every in-progress run whose offer includes it, until the run is offered again."""
         for run in self.all(UNDER_WAY):
@@ -280,16 +287,21 @@ class NodeRunTable:
         code = decode_code(rows[0][0], ANSWER_CODES) if rows else None
         return code if isinstance(code, PolicyViolation | DatasetNotBound | Obstacles) else None
 
-    def ended_before(self, now: float, until: float, most: int) -> list[str]:
-        """Return up to ``most`` runs that had ended by ``until``, in order of end time.
+    def ended_before(self, now: float, until: float) -> list[str]:
+        """Return the runs that had ended by ``until``, in order of end time.
 
         A run may have no end time, as after a restore. It gets ``now``.
         """
         placeholders = ", ".join("?" for _ in UNDER_WAY)
         statement = f"UPDATE node_runs SET ended = ? WHERE ended IS NULL AND state NOT IN ({placeholders})"  # noqa: S608
         self._db.write(statement, now, *UNDER_WAY)
-        rows = self._db.read("SELECT run FROM node_runs WHERE ended <= ? ORDER BY ended, run LIMIT ?", until, most)
+        rows = self._db.read("SELECT run FROM node_runs WHERE ended <= ? ORDER BY ended, run", until)
         return [str(run) for (run,) in rows]
+
+    def list_resumable(self, ended_after: float) -> list[str]:
+        """Return the runs that began on this node, and were stopped or failed after a POSIX time."""
+        statement = f"SELECT run FROM node_runs WHERE began IS NOT NULL AND ended > ? AND NOT ({COMPLETED})"  # noqa: S608
+        return [str(run) for (run,) in self._db.read(statement, ended_after)]
 
     def forget(self, run: str) -> None:
         """Delete a run, leaving a tombstone with its ID. The caller must have released its result blobs."""

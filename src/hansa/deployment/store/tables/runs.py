@@ -8,7 +8,7 @@ of its participants, that is, for each party together with the machine that host
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, final
@@ -222,12 +222,12 @@ class RunTable:
             self._mailbox.release(previous.result.blob)
         self.set(run, tag=body.tag, size=body.size, inline=body.inline, blob=body.blob, digest=compute_digest(body))
 
-    def ended_before(self, until: float, most: int) -> list[Record]:
-        """Return up to ``most`` runs that had ended by ``until``, in order of end time."""
+    def ended_before(self, until: float) -> Iterator[Record]:
+        """Yield the runs that had ended by ``until``, in order of end time. Each is read only when it is needed."""
         placeholders = ", ".join("?" for _ in TERMINAL)
-        return self._select(
-            f"WHERE ended <= ? AND status IN ({placeholders}) ORDER BY ended, run LIMIT ?", until, *TERMINAL, most
-        )
+        statement = f"SELECT run FROM runs WHERE ended <= ? AND status IN ({placeholders}) ORDER BY ended, run"  # noqa: S608
+        for (run,) in self._db.read(statement, until, *TERMINAL):
+            yield from self._select("WHERE run = ?", run)
 
     def forget(self, run: str) -> None:
         """Delete a run with its participants, events and result."""
