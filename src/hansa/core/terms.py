@@ -30,6 +30,10 @@ UNCOUNTED: Final = 1 << 62
 """The :attr:`Terms.rows_a_day` of a protocol whose parties answer every inference request without a quota."""
 DEFAULT_ROWS_PER_DAY: Final = 10_000
 """The quota of a prediction service whose plan states none."""
+DEFAULT_SCORES_PER_ID: Final = 4
+"""The number of a host's exports on which such a service scores one person within the window."""
+SCORE_WINDOW_DAYS: Final = 30
+"""The days for which a person's score counts towards that number."""
 
 Drawing: TypeAlias = Literal["all", "uniform", "turns", "other", "poisson", "any"]
 """The client sampling scheme.

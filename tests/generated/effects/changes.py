@@ -405,6 +405,7 @@ VERTICAL = {
         1, given={".min_bin_share": 0.2, ".binning": {"c": Binning(cuts=(1.5,))}}
     ),
     "protocols:prediction_service:idle": Change(7200.0, "course"),
+    "protocols:prediction_service:max_scores_per_id": Change(30, "privacy statement"),
     "protocols:prediction_service:days": Change(0.5, "course"),
     "protocols:mpc_regression:bands": Change(2),
     "protocols:mpc_regression:scorecard": Change(PointSettings(bad_class="yes"), given={".bands": 2}),

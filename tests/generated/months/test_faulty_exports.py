@@ -62,7 +62,8 @@ def test_every_answer_equals_the_batch_or_says_why_there_is_none(tmp_path):
         (tmp_path / "telecom.csv").write_text("customer,reminders,tariff\n")
         hansa("init", "--data", "bank.csv", "telecom.csv", "--target", "defaulted")
         week.run("submit", "plan.toml", "--data", "rows", "--watch")
-        week.service, _ = week.run("predict", "defaulted", "--serve")
+        week.service, review = week.run("predict", "defaulted", "--serve")
+        assert "Each host scores one person on at most 4 of its exports in 30 days" in review
         first = week.ask()
 
         # Monday: every row changes at both companies, and customers arrive.
@@ -107,10 +108,11 @@ def test_every_answer_equals_the_batch_or_says_why_there_is_none(tmp_path):
         week.export("bank", people.assign(income=None))
         week.export("telecom", people.assign(reminders=None))
         week.restart("hub")
-        warning = week.check_scores().warning
-        assert "'income'" in warning and "empty at the host 'telecom'" in warning and "reminders" not in warning
-        assert warning in " ".join(week.hansa("bank", "predict", "defaulted", "--id", "C100")[1].split())
-        assert json.loads(week.hansa("bank", "predict", "defaulted", "--id", "C100", "--json")[0])["warning"] == warning
+        problem = week.ask().problem
+        assert "the guest's new export is held: the column 'income' is empty" in problem
+        week.export("bank", people)
+        problem = week.ask().problem
+        assert "the new export of the host 'telecom'" in problem and "reminders" not in problem
 
         # Sunday: all is mended.
         for site in SITES:
@@ -119,6 +121,21 @@ def test_every_answer_equals_the_batch_or_says_why_there_is_none(tmp_path):
         sunday = week.ask()
         np.testing.assert_array_equal(sunday.points.array, monday.points.array)
         assert not sunday.problem and not sunday.warning
+
+        # The next Monday: the partner counts in another unit on purpose, and its owner accepts that.
+        week.export("telecom", people.assign(reminders=people.reminders * 100))
+        week.restart("telecom")
+        held = week.ask()
+        assert "the new export of the host 'telecom'" in held.problem and not held.values.array.size
+        listed = week.hansa("telecom", "pending")[0]
+        assert "'reminders' has another distribution" in listed and f"hansa approve {week.service[:6]}" in listed
+        assert "Accepted the export" in week.hansa("telecom", "approve", week.service[:6])[0]
+
+        # The bank has had the first of these customers scored on four of the partner's exports.
+        answer = week.ask(["C100", "C200"])
+        assert np.isnan(answer.points.array[0]) and not answer.reasons[0]
+        assert answer.points.array[1] == week.score_batch().points["C200"]
+        assert "max_scores_per_id within 30 days at the host 'telecom': 'C100'" in answer.problem
 
         (view,) = (view for view in json.loads(week.hansa("hub", "runs", "--json")[0]) if view["run"] == week.service)
         assert view["status"] == "running"

@@ -155,6 +155,7 @@ def test_host_checks_queries(model: hs.Run, monkeypatch: pytest.MonkeyPatch) -> 
 def test_invalid_settings_are_rejected(model: hs.Run) -> None:
     rejected: list[dict[str, Any]] = [
         {"max_rows_per_day": 0},
+        {"max_scores_per_id": 0},
         {"deadline": 0.0},
         {"idle": 20.0},
         {"align": hs.vertical.PSI(output="guest")},

@@ -9,7 +9,6 @@ import pytest
 
 import hansa as hs
 from hansa.core.message import decode, encode
-from hansa.core.protocol.messages import WarnedAnswer
 from hansa.deployment.hub import run_supervision
 from hansa.deployment.wire import api
 from hansa.deployment.worker.data.binding import Binding
@@ -75,11 +74,14 @@ class Service:
             node.offers.approve(run)
         return run
 
+    async def review(self, name, accept=False):
+        return await self.fed.nodes[name].owner_requests.review_exports(self.run, accept=accept)
+
     async def ask(self, *rows):
         ids = [["C0"], ["C1"]]
         request = RowRequest(1, ids, list(rows)) if rows else PredictionRequest(1, ids)
         frame = await self.fed.nodes[GUEST].owner_requests.ask(self.run, request.tag, encode(request))
-        return decode(frame, (PredictionAnswer, RowAnswer, WarnedAnswer))
+        return decode(frame, (PredictionAnswer, RowAnswer))
 
 
 @contextlib.asynccontextmanager
@@ -122,9 +124,10 @@ def test_each_answer_says_that_an_export_is_faulty(tmp_path, model, name):
                 await service.restart(name, crash=bool(index % 2))
                 for answer in (before, await service.ask()):
                     assert not answer.values.array.size, fault
-                    assert "within" not in answer.problem, fault
+                    assert "within 10 s" not in answer.problem, fault
                     if name == HOST:
-                        assert HOST in answer.problem and "cannot read" in answer.problem, fault
+                        cause = "differs sharply" if fault == "infinite" else "cannot read"
+                        assert HOST in answer.problem and cause in answer.problem, fault
                         assert column not in answer.problem and "secret" not in answer.problem, fault
                     else:
                         assert "rows" in answer.problem or column in answer.problem, fault
@@ -135,7 +138,7 @@ def test_each_answer_says_that_an_export_is_faulty(tmp_path, model, name):
 
 
 @pytest.mark.parametrize("name", [GUEST, HOST])
-def test_empty_column_is_served_if_the_training_had_gaps(tmp_path, monkeypatch, name):
+def test_an_empty_column_is_held_until_its_owner_accepts_it(tmp_path, monkeypatch, name):
     column = COLUMNS[name][0]
     monkeypatch.setattr(
         f"{__name__}.PEOPLE", PEOPLE.assign(**{column: PEOPLE[column].mask(np.arange(len(PEOPLE)) % 9 == 8)})
@@ -144,10 +147,51 @@ def test_empty_column_is_served_if_the_training_had_gaps(tmp_path, monkeypatch, 
     async def scenario():
         async with serve(tmp_path, "trees") as service:
             service.export(name, service.tables[name].assign(**{column: None}).to_csv(index=False))
+            assert [export.is_accepted for export in await service.review(name, accept=True)] == [False], "it is unseen"
+            await service.restart(name)
+            answer = await service.ask()
+            assert not answer.values.array.size and "accepts it" in answer.problem
+            assert (column in answer.problem) == (name == GUEST) and (HOST in answer.problem) == (name == HOST)
+
+            (export,) = await service.review(name, accept=True)
+            assert export.is_accepted and export.jumps == f"the column '{column}' is empty"
+            await service.restart(name)
             answer = await service.ask()
             assert np.isfinite(answer.values.array).all() and not answer.problem
-            assert (column in answer.warning) == (name == GUEST) and (HOST in answer.warning) == (name == HOST)
-            await check_recovery(service, name)
+            assert not await service.review(name)
+
+    drive(scenario())
+
+
+def test_a_file_without_its_final_line_break_is_held_until_it_has_one(tmp_path):
+    async def scenario():
+        async with serve(tmp_path) as service:
+            text = service.tables[HOST][::-1].to_csv(index=False, lineterminator="\n")
+            service.export(HOST, text[:-1])
+            assert "unfinished" in (await service.ask()).problem
+            service.export(HOST, text)
+            assert not (await service.ask()).problem
+
+    drive(scenario())
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_a_host_scores_a_person_on_few_exports_whatever_restarts(tmp_path, model):
+    async def scenario():
+        async with serve(tmp_path, model, max_scores_per_id=2) as service:
+            table = service.tables[HOST]
+            service.export(HOST, table.drop(index=[0, 50]).to_csv(index=False))
+            for _ in range(3):
+                assert np.isfinite((await service.ask()).values.array).tolist() == [False, True]
+
+            # The row of C1 is the same in all three exports, and C0 is in only two.
+            service.export(HOST, table.drop(index=60).to_csv(index=False))
+            for _ in range(2):
+                answer = await service.ask()
+                np.testing.assert_allclose(answer.values.array, [service.first.values.array[0], np.nan], atol=1e-7)
+                limit = f"reached max_scores_per_id within 30 days at the host '{HOST}'"
+                assert answer.problem == f"1 of 2 ids has {limit}: 'C1'"
+                await service.restart(HOST)
 
     drive(scenario())
 
@@ -190,7 +234,7 @@ def test_a_cohort_below_the_floor_and_a_long_outage_do_not_end_the_service(tmp_p
     drive(scenario())
 
 
-def test_a_column_that_only_a_variable_reads_is_reported_empty():
+def test_a_column_that_only_a_variable_reads_is_compared_too():
     def load(bonus):
         guest = PEOPLE[["id", "income", "default"]].assign(bonus=bonus)
         host = PEOPLE[["id", "bill"]]
@@ -206,8 +250,8 @@ def test_a_column_that_only_a_variable_reads_is_reported_empty():
     assert "earnings" in inputs and "bonus" not in inputs
 
     plan = hs.Plan(PredictionService(), inputs={"model": "run:model"})
-    run = hs.simulate(plan, load(np.nan), inputs={"model": model}, asked={"guest": [PredictionRequest(1, [["C0"]])]})
-    assert "'bonus'" in run.raise_if_failed().answers["guest"][0].warning
+    run = hs.simulate(plan, data, inputs={"model": model}).raise_if_failed()
+    assert "bonus" in run.states["guest"].accepted.columns
 
 
 def test_a_request_with_its_own_values_does_not_need_the_guests_rows(tmp_path):

@@ -18,6 +18,7 @@ import msgspec
 import typer
 
 from hansa.cli.federation.bundle_review import SaveCode, review_code
+from hansa.cli.federation.held_exports import accept_export, print_held_exports
 from hansa.cli.federation.next_command import suggest
 from hansa.cli.federation.refused_runs import admit_run, print_refused
 from hansa.cli.federation.run_review import (
@@ -60,8 +61,8 @@ def pending(
 ) -> None:
     """List the runs awaiting your approval.
 
-    After the runs, the command lists the results that wait for your release. With --json it lists only the runs, so use
-    'hansa release --json' for the results.
+    After the runs, the command lists the exports that a prediction service holds back, and the results that wait for
+    your release. With --json it lists only the runs, so use 'hansa release --json' for the results.
     """
     home_dir = home_of(home, "hansa pending")
     waiting = _list_loaded(home_dir, run, LOADING_PATIENCE)
@@ -70,6 +71,9 @@ def pending(
         if not request.text:
             raise ConfigError("this node has no [policy] approvers, so no approval is signed; use: hansa approve RUN")
         show(request.text.rstrip("\n"))
+        return
+
+    if run and not json and not _is_pending(waiting, run) and print_held_exports(home_dir, home, run):
         return
 
     if run or save_code:
@@ -92,6 +96,7 @@ def pending(
     else:
         show("No run awaits your approval")
         print_refused(home_dir, home)
+    print_held_exports(home_dir, home)
     _print_waiting_results(home_dir, home)
     if waiting:
         suggest(f"pending {waiting[0].run[:6]}", home)
@@ -191,7 +196,10 @@ def approve(
         bool, typer.Option("--admit", help="Change node.toml so that it allows a run that the node has refused.")
     ] = False,
 ) -> None:
-    """Approve your node's participation in a pending run."""
+    """Approve your node's participation in a pending run.
+
+    For a running prediction service, the command accepts the export that the service holds back.
+    """
     home_dir = home_of(home, "hansa approve")
     if admit:
         if not run or key or signature or definitions or vary or runs is not None or days is not None:
@@ -215,6 +223,8 @@ def approve(
         return
 
     if run:
+        if not _is_pending(_list_pending(home_dir), run) and accept_export(home_dir, run, json):
+            return
         request = _wait_for_review(home_dir, run)
         _approve(home_dir, request, key, signature, json)
         return
@@ -400,6 +410,10 @@ def require_node(home_dir: Path) -> None:
         raise ConfigError(
             f"{home_dir} is the home of {identity}; only a node's owner approves or rejects, on the node's own machine and in its home"
         )
+
+
+def _is_pending(waiting: list[PendingRun], prefix: str) -> bool:
+    return any(request.run.startswith(prefix) for request in waiting)
 
 
 def _select_by_prefix(waiting: list[PendingRun], prefix: str) -> PendingRun:

@@ -164,6 +164,11 @@ class Party(ABC):
         """
         return ""
 
+    @property
+    def data_ends_mid_line(self) -> bool:
+        """Whether a text file of the source lacked a final line break when it was last read, if the run follows it."""
+        return False
+
     def skip_replay(self) -> Sequence[Message] | None:
         """Let a program that has restarted from a checkpoint continue without repeating its steps since then.
 

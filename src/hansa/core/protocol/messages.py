@@ -168,7 +168,7 @@ class PredictionAnswer(Numbered, frozen=True):
 
     @property
     def warning(self) -> str:
-        """Why the predictions are doubtful, such as an empty column; empty if they are not."""
+        """Why the predictions are doubtful, such as an unknown category; empty if they are not."""
         return ""
 
 
@@ -186,29 +186,13 @@ class ScorecardAnswer(PredictionAnswer, frozen=True, kw_only=True):
     reasons: list[list[str]]
 
 
-class WarnedAnswer(PredictionAnswer, frozen=True, kw_only=True):
-    """A :class:`PredictionAnswer` with a warning, for which the released encoding of that class has no field."""
-
-    tag = "hansa.warned-answer/1"
-
-    warning: str = ""
-
-
-class WarnedScorecardAnswer(ScorecardAnswer, frozen=True, kw_only=True):
-    """A :class:`ScorecardAnswer` with a warning."""
-
-    tag = "hansa.warned-scorecard-answer/1"
-
-    warning: str = ""
-
-
 class RowAnswer(PredictionAnswer, frozen=True, kw_only=True):
     """The response to a :class:`RowRequest`. It has no entry for any id if the whole request failed.
 
     Args:
         missing_at: for each id, the hosts that lack it.
         points, reasons: as in :class:`ScorecardAnswer`; None and empty for another model.
-        warning: the values of the request that the model does not know, and the faults of the parties' tables. The rows
+        warning: the values of the request that the model does not know, and any fault of the guest's table. The rows
             have a prediction all the same.
     """
 
@@ -218,6 +202,32 @@ class RowAnswer(PredictionAnswer, frozen=True, kw_only=True):
     points: Tensor | None = None
     reasons: list[list[str]] = []
     warning: str = ""
+
+
+class ExportRequest(Numbered, frozen=True):
+    """An owner's question whether its prediction service holds an export back. With ``accept``, it accepts that export."""
+
+    tag = "hansa.export-request/1"
+    discloses = "nothing: it stays with the party"
+
+    accept: bool
+
+
+class ExportStatus(Numbered, frozen=True):
+    """The response to an :class:`ExportRequest`.
+
+    Args:
+        version: the fingerprint of the held export; empty if none is held.
+        jumps: how it differs from the last accepted one.
+        is_accepted: whether the request has accepted it.
+    """
+
+    tag = "hansa.export-status/1"
+    discloses = "nothing: it stays with the party"
+
+    version: str = ""
+    jumps: str = ""
+    is_accepted: bool = False
 
 
 @dataclass(frozen=True)

@@ -30,6 +30,7 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
         "The data changed from version {previous} to {data_version}; outcome: {outcome}",
         "The data changed; outcome: {outcome}",
     ),
+    "export-accepted": ("{by} accepted version {data_version} of the data, which the service had held back",),
     "code-judged": (
         "The code bundle {code:.12} needs approval: {needs_approval}",
         "The code bundle {code:.12} needs no approval",

@@ -27,6 +27,7 @@ from hansa.deployment.guard.standing.owner_messages import ApproveStanding, List
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.node.budget_handlers import confirm_budget, list_budgets
 from hansa.deployment.node.comparison_messages import ShowComparison, StartComparison
+from hansa.deployment.node.held_exports import HeldExportList, ReviewExports
 from hansa.deployment.node.node import Node
 from hansa.deployment.node.owner_messages import (
     Approve,
@@ -114,6 +115,9 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
     if isinstance(request, AskProgram):
         return ProgramAnswer(await node.owner_requests.ask(request.run, request.kind, request.frame))
 
+    if isinstance(request, ReviewExports):
+        return await _review_exports(node, request)
+
     response = _apply_change(node, request)
     # Make the effect durable before acknowledging it.
     node.database.commit()
@@ -123,6 +127,15 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
     ):
         await node.offers.require_approval_stands(request.run)
     return response
+
+
+async def _review_exports(node: Node, request: ReviewExports) -> HeldExportList:
+    """Return the exports that the node's services hold, and audit one that the owner accepts."""
+    exports = await node.owner_requests.review_exports(request.run, accept=request.accept)
+    for export in exports:
+        if export.is_accepted:
+            node.audit.append("export-accepted", run=export.run, data_version=export.version, by="owner")
+    return HeldExportList(tuple(exports))
 
 
 def _show_bundle(node: Node, run: str) -> PendingBundle:

@@ -20,6 +20,7 @@ from hansa.deployment.guard.run_facts import RunFacts
 from hansa.deployment.guard.standing.owner_messages import ApproveStanding, ListStanding, RevokeStanding
 from hansa.deployment.identity.oidc_users import OidcUser
 from hansa.deployment.node.comparison_messages import ShowComparison, StartComparison
+from hansa.deployment.node.held_exports import ReviewExports
 from hansa.deployment.node.refusals.messages import AcceptChange, AdmitRun, ListRefused
 from hansa.deployment.wire.api import RecordBackup
 from hansa.deployment.wire.worker_messages import Body
@@ -244,6 +245,7 @@ OWNER_REQUESTS: Final = (
     ShowKept,
     RecordBackup,
     AskProgram,
+    ReviewExports,
     ShowBundle,
     CheckRequirements,
     CheckHardware,

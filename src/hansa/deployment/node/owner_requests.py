@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Mapping
-from typing import final
+from typing import Final, final
 
-from hansa.core.message import fields_of
-from hansa.core.protocol import OWNER
+from hansa.core.message import decode, encode, fields_of
+from hansa.core.protocol import OWNER, PredictionRequest
+from hansa.core.protocol.messages import ExportRequest, ExportStatus
 from hansa.deployment.guard.egress import ActiveRun
 from hansa.deployment.machine.supervisor import INLINE, Supervisor
+from hansa.deployment.node.held_exports import HeldExport
 from hansa.deployment.store import Mailbox
 from hansa.deployment.store.tables.node_runs import NodeRunTable
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import ConfigError, MessageRefused
+
+_LISTING_PATIENCE: Final = 3.0
+"""Seconds that a list of held exports waits for a service, which answers only once it has aligned its rows."""
 
 
 @final
@@ -49,9 +55,7 @@ class OwnerRequests:
             ConfigError: no such run is active here, or it does not accept this request.
             MessageError: the frame is not a valid request.
         """
-        matching = [run_id for run_id in self._active if run and run_id.startswith(run)]
-        if not matching:
-            matching = self._find_newest_service(run)
+        matching = self._find_runs(run)
         if len(matching) != 1:
             raise ConfigError(
                 f"{len(matching)} active runs on this node match the prefix or name {run!r}; see: hansa runs"
@@ -64,6 +68,39 @@ class OwnerRequests:
             raise ConfigError(f"run {run} does not accept this request; its protocol must be prediction_service")
         if type(number) is not int or len(frame) > INLINE or (run, number) in self._pending:
             raise MessageRefused(f"invalid request: it needs a unique request number and at most {INLINE:,} bytes")
+
+        return await self._deliver(run, number, tag, frame)
+
+    async def review_exports(self, run: str, *, accept: bool) -> list[HeldExport]:
+        """Return the exports that the services hold; see :class:`~hansa.deployment.node.held_exports.ReviewExports`.
+
+        Raises:
+            ConfigError: an acceptance matches several services.
+        """
+        runs = self._find_runs(run) if run or accept else list(self._active)
+        services = [run_id for run_id in runs if PredictionRequest.tag in self._active[run_id].discloses]
+        if accept and len(services) > 1:
+            raise ConfigError(f"{len(services)} services on this node match the prefix {run!r}; see: hansa pending")
+
+        exports = await asyncio.gather(*(self._review_export(service, accept) for service in services))
+        return [export for export in exports if export is not None]
+
+    async def _review_export(self, run: str, accept: bool) -> HeldExport | None:
+        request = ExportRequest(secrets.randbits(62), accept)
+        try:
+            async with asyncio.timeout(None if accept else _LISTING_PATIENCE):
+                frame = await self._deliver(run, request.round, request.tag, encode(request))
+        except TimeoutError:
+            return None
+
+        status = decode(frame, ExportStatus)
+        return HeldExport(run, status.version, status.jumps, status.is_accepted) if status.jumps else None
+
+    async def _deliver(self, run: str, number: int, tag: str, frame: bytes) -> bytes:
+        """Hand a request to the node's program, and wait for the reply with its number."""
+        active_run = self._active.get(run)
+        if active_run is None:
+            raise ConfigError(f"run {run} ended before it answered")
 
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._pending[run, number] = future
@@ -80,6 +117,10 @@ class OwnerRequests:
         for (pending_run, _), future in self._pending.items():
             if pending_run == run and not future.done():
                 future.set_exception(ConfigError(f"run {run} ended before it answered"))
+
+    def _find_runs(self, run: str) -> list[str]:
+        """Return the active runs with an ID prefix, or else the service with that name."""
+        return [run_id for run_id in self._active if run and run_id.startswith(run)] or self._find_newest_service(run)
 
     def _find_newest_service(self, name: str) -> list[str]:
         """Return the active run with a name that began last, if any."""

@@ -12,7 +12,6 @@ import numpy as np
 
 from hansa.core.message import decode, encode
 from hansa.core.protocol import PredictionAnswer, PredictionRequest, RowAnswer, RowRequest, ScorecardAnswer
-from hansa.core.protocol.messages import WarnedAnswer, WarnedScorecardAnswer
 from hansa.deployment.node import owner_messages, owner_socket
 
 
@@ -44,9 +43,7 @@ def predict(
 
     envelope = owner_messages.AskProgram(run, request.tag, encode(request))
     answer = owner_socket.ask(home, envelope, owner_messages.ProgramAnswer)
-    predictions = decode(
-        answer.frame, (PredictionAnswer, ScorecardAnswer, RowAnswer, WarnedAnswer, WarnedScorecardAnswer)
-    )
+    predictions = decode(answer.frame, (PredictionAnswer, ScorecardAnswer, RowAnswer))
     assert isinstance(predictions, PredictionAnswer)
     return predictions
 

@@ -34,6 +34,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.data.dataset import Dataset
 from hansa.data.read_context import WITHOUT_DP
 from hansa.data.readers.cells.typed import NumberCells
+from hansa.data.readers.column_source import Column
 from hansa.data.readers.derived.variables import derive_new_rows, get_recorded_study
 from hansa.data.readers.encoding.columns import parse_column
 from hansa.data.readers.encoding.recipe import ParsedRows, parse_new_rows
@@ -178,27 +179,28 @@ class NewRows:
         if self._parsed is not None:
             self._parsed.require_numbers()
 
-    def list_empty_columns(self) -> list[str]:
-        """Return the columns that the model reads, directly or through a variable, and in which no row has a value."""
+    def read_columns(self) -> dict[str, Column]:
+        """Return these rows' values of the columns that the model reads, directly or through a variable."""
         fitted = self._trained_on.preprocessor
         if self._parsed is None or fitted is None:
             x = self._trained_on.select_inputs(self._me, self._me.data.train.x)
             if x.ndim != 2 or x.dtype.kind != "f":
-                return []
-            return [self._trained_on.inputs[index] for index in np.flatnonzero(np.isnan(x).all(axis=0))]
+                return {}
+            named = zip(self._trained_on.inputs, x.T, strict=False)  # a matrix need not name its features
+            return {name: Column(name, np.isnan(values), values) for name, values in named}
 
         columns = list(self._parsed.columns)
         source = get_source(self._me.data.dataset)
-        if source is not None:  # a variable may have a value although its column has none, as with COALESCE
+        if source is not None:  # a variable may hide the fault of its column, as with COALESCE
             recipe, _ = _read_recipe(fitted.recipe)
             variables = get_recorded_study(recipe).trace_variables([column.name for column in columns])
             used = {name for variable in variables for name in variable.expression.columns}
             table, options = attach_evidence(source.table, source.options)
             for name in sorted(used.intersection(table.columns)):
-                with suppress(DataError):  # a cell that cannot be parsed is not empty
+                with suppress(DataError):  # a variable may read cells that are no valid column by themselves
                     columns.append(parse_column(name, table, options))
 
-        return list(dict.fromkeys(column.name for column in columns if column.absent[self.positions].all()))
+        return {column.name: column.select(self.positions) for column in columns}
 
     async def align(self, settings: PSI, known: Alignment | None = None) -> Aligned:
         """Intersect these rows with the other parties'. The result has no features; see :meth:`encode`.

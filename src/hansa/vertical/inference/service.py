@@ -35,7 +35,8 @@ from hansa.core.protocol import (
     Withdraw,
     sent_by,
 )
-from hansa.core.terms import DEFAULT_ROWS_PER_DAY, Terms
+from hansa.core.protocol.messages import ExportRequest
+from hansa.core.terms import DEFAULT_ROWS_PER_DAY, DEFAULT_SCORES_PER_ID, SCORE_WINDOW_DAYS, Terms
 from hansa.errors import ConfigError
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.receive import needed
@@ -69,8 +70,10 @@ THREAT_MODEL: Final = ThreatModel(
     " each host's ids, and how many are added and removed. Nothing proves that an id belongs to a real applicant, so"
     " the guest can test and score any person whose id it knows, within ``max_rows_per_day``. A host's answer does"
     " not depend on the guest's values, so varying them reveals no more than one answer does, but the guest can then"
-    " compute that person's prediction for any values of its own. The guest is told when a host cannot read its rows, or has an empty"
-    " column that the model reads, but neither the cause nor the column." + disclosure.DISCLOSURE,
+    " compute that person's prediction for any values of its own. The guest can follow a person's score over up to"
+    " ``max_scores_per_id`` of a host's exports in 30 days, which that host enforces. A refusal does not depend on whether"
+    " the person's row has changed, but shows that the host has a new export. The guest is told when a host cannot read its"
+    " rows or holds an export back, but neither the cause nor the column." + disclosure.DISCLOSURE,
     reveals=(
         *disclosure.SCORE_LEAKS,
         Leak(f"{EACH_HOST} learns which people in its data the guest asks about, and when", Harm.RECORDS),
@@ -100,6 +103,9 @@ class PredictionService(Protocol):
       there, except for the rows and the time of each request, and which hosts have an id that the guest looks up.
     - No host serves more than ``max_rows_per_day`` rows in 24 hours, whatever the guest sends. A node counts all runs on
       the same data together, so neither a restart nor a new run resets the quota. A node's policy caps it with ``max_rows_per_day``.
+    - No host scores one id on more than ``max_scores_per_id`` of its exports in 30 days, whatever the guest sends. The
+      host's program counts them for this service, also across restarts. An id beyond that gets no prediction, and the
+      answer's ``problem`` says so. Repeating a request on the same export is free.
 
     On the guest's machine, ask with ``hansa predict RUN --id C600`` or
     ``hansa.deployment.predict(home, run, ["C600"])``. Such a request is for the rows that all parties had at the start.
@@ -113,8 +119,8 @@ class PredictionService(Protocol):
 
     With ``days`` or ``on_change = "continue"``, a node reads a changed file again at the next request, and a database at
     most every ten seconds. A host's audit log records each version of its table, and every answer. While a party's rows
-    cannot be read, the answers have no prediction from them, and their ``problem`` names that party. If a column that the
-    model reads is empty, the predictions treat it as missing, and the answer has a ``warning``.
+    cannot be read, the answers have no prediction from them, and their ``problem`` names that party. The same holds for an export
+    that is unfinished or jumps from the last accepted one, until that party's owner accepts it with ``hansa approve RUN``.
 
     Once the rows are aligned, any machine may restart, any number of times, without a new approval. A request that a
     restart interrupts fails, and can be repeated.
@@ -144,6 +150,8 @@ class PredictionService(Protocol):
         idle: seconds without a request after which a service without ``days`` shuts down.
         max_rows_per_day: the maximum number of rows that each host serves in 24 hours. The lookup of an id counts as a
             row too.
+        max_scores_per_id: the maximum number of its exports on which a host scores one id in 30 days. Every change of a
+            database that the host reads counts as an export.
         share_reasons: as in :class:`~hansa.vertical.JointPrediction`.
         days: the period for which the owners approve the service; 0 for none. It then survives quiet hours and long
             outages, and all parties serve their sources' current rows, whatever ``on_change`` says.
@@ -157,6 +165,7 @@ class PredictionService(Protocol):
     deadline: float = 10.0
     idle: float = 3600.0
     max_rows_per_day: int = DEFAULT_ROWS_PER_DAY
+    max_scores_per_id: int = DEFAULT_SCORES_PER_ID
     share_reasons: tuple[str, ...] = ()
     days: float = field(default=0.0, repr=False)
 
@@ -164,6 +173,7 @@ class PredictionService(Protocol):
         coerce_fields(self)
         validation.positive("PredictionService.deadline", self.deadline)
         validation.count("PredictionService.max_rows_per_day", self.max_rows_per_day)
+        validation.count("PredictionService.max_scores_per_id", self.max_scores_per_id)
         if not 0 <= self.days <= _MAX_DAYS:
             raise ConfigError(f"PredictionService.days must be between 0 and {_MAX_DAYS}, not {self.days:g}")
         if self.align.output != "all":
@@ -178,7 +188,15 @@ class PredictionService(Protocol):
 
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
-        return disclosure.warn_of_sharing(self.share_reasons)
+        warnings = disclosure.warn_of_sharing(self.share_reasons)
+        if self.max_scores_per_id <= DEFAULT_SCORES_PER_ID:
+            return warnings
+
+        watching = (
+            f"max_scores_per_id lets the guest follow anybody's score over {self.max_scores_per_id:,} exports in"
+            f" {SCORE_WINDOW_DAYS} days, instead of {DEFAULT_SCORES_PER_ID}, and so date the events in a person's file."
+        )
+        return (*warnings, watching)
 
     def requirements(self) -> Requirements:
         return Requirements(data_options=(*ALIGNMENT_OPTIONS, "weight", "event", "split_by", "inputs.model"))
@@ -209,9 +227,10 @@ class PredictionService(Protocol):
             await run_host(self, me)
 
         to_guest = sent_by("host", kinds=(ModelPart, ServedRows, ServedIds, ServedLookup, Withdraw))
-        to_guest |= sent_by(OWNER, kinds=(PredictionRequest, RowRequest))
+        to_guest |= sent_by(OWNER, kinds=(PredictionRequest, RowRequest, ExportRequest))
         to_guest |= reasons.list_reason_messages(self.share_reasons)
         to_host = sent_by("guest", kinds=(ServiceQuestion, IdQuestion, IdLookup, ServiceClosed)) | masked_scores.HOST
+        to_host |= sent_by(OWNER, kinds=(ExportRequest,))
 
         # The state refers to rows by their ids, and a new attempt aligns them again.
         return {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeVar, final
+from typing import Any, Final, NamedTuple, TypeVar, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -20,8 +20,9 @@ from hansa.core.protocol import (
     RowRequest,
     ScorecardAnswer,
 )
-from hansa.core.protocol.messages import WarnedAnswer, WarnedScorecardAnswer
+from hansa.core.protocol.messages import ExportRequest
 from hansa.core.tensor import Array, Tensor
+from hansa.core.terms import SCORE_WINDOW_DAYS
 from hansa.errors import DataError, DeadlineExpired, MessageError, NonFinite, QuorumNotReached
 from hansa.vertical.engine.receive import expect_from_each
 from hansa.vertical.inference.batch import BATCH, check_same_model
@@ -32,6 +33,7 @@ from hansa.vertical.inference.online import (
     validate_known,
 )
 from hansa.vertical.inference.service_messages import (
+    HELD,
     UNREADABLE,
     IdQuestion,
     ServedIds,
@@ -43,11 +45,12 @@ from hansa.vertical.inference.service_messages import (
 from hansa.vertical.inference.service_state import (
     ServiceSettings,
     ServiceState,
+    get_accepted_export,
     is_checkpoint_due,
     recover_state,
     start_state,
 )
-from hansa.vertical.inference.service_table import CurrentTable, Table, describe_empty_columns
+from hansa.vertical.inference.service_table import CurrentTable, ExportHeldError, Table
 from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.psi.ecdh import hash_and_blind
 from hansa.vertical.psi.ids import hash_ids, is_usable
@@ -58,6 +61,9 @@ from hansa.vertical.split_learning.protocol import NetworkPart
 
 _MAX_ROUNDS_PER_REQUEST: Final = 2
 """A lookup and a query."""
+_ACCEPTANCE: Final = (
+    "the service gives no score until its owner mends the export or accepts it; see there: hansa pending"
+)
 _Response = TypeVar("_Response", bound="ServedRows")
 
 
@@ -66,10 +72,10 @@ async def run_guest(protocol: ServiceSettings, me: Party) -> None:
     part, card = open_guest_part(me)
     reasons.check_sharing(me, card, protocol.share_reasons)
 
-    source = CurrentTable(me, part, protocol.align)
+    source = CurrentTable(me, part, protocol.align, get_accepted_export(me))
     state = recover_state(me)
     if state is None:
-        state = await start_state(me, await source.read(), protocol.align, protocol.days)
+        state = await start_state(me, source, protocol.align, protocol.days)
         await check_same_model(me, part, protocol.align.deadline)
         await me.save(state)
     else:
@@ -78,17 +84,33 @@ async def run_guest(protocol: ServiceSettings, me: Party) -> None:
             await source.read()
 
     guest = _Guest(protocol, me, part, card, source, state)
+    kinds: Any = (PredictionRequest, ExportRequest)
+    last_request_time = me.now()
     while True:
         try:
             # Idle out before the hosts do, so that they are still up for a last-moment request.
-            timeout = max(guest.state.find_timeout(protocol.idle, me.now()) - protocol.deadline, 0.0)
-            _, request = await me.recv(PredictionRequest, within=timeout, sender=OWNER)
+            idle = protocol.idle - (me.now() - last_request_time)
+            timeout = max(guest.state.find_timeout(idle, me.now()) - protocol.deadline, 0.0)
+            request: PredictionRequest | ExportRequest
+            _, request = await me.recv(kinds, within=timeout, sender=OWNER)
         except DeadlineExpired:
             await broadcast(me, me.roster["host"], ServiceClosed())
             return
 
         earlier_round = guest.state.round
-        await me.send(OWNER, await guest.answer(request))
+        response: Message
+        if isinstance(request, ExportRequest):
+            response = await source.review(request)
+        else:
+            response = await guest.answer(request)
+            last_request_time = me.now()
+
+        # The owner may rely on an acceptance as soon as the response arrives.
+        if source.accepted is not guest.state.accepted:
+            guest.state = replace(guest.state, accepted=source.accepted)
+            await me.save(guest.state)
+
+        await me.send(OWNER, response)
         if is_checkpoint_due(earlier_round, guest.state.round):
             await me.save(guest.state)
 
@@ -110,12 +132,15 @@ async def _continue_after_restart(me: Party, state: ServiceState) -> ServiceStat
 
 
 class _Results(NamedTuple):
-    """The predictions for a request. A scorecard also has points and reasons; see :class:`ScorecardAnswer`."""
+    """The predictions for a request. A scorecard also has points and reasons; see :class:`ScorecardAnswer`.
+
+    ``withheld`` has a mask of the ids that a host has scored anew too often, for each such host.
+    """
 
     values: Tensor
     points: Tensor | None
     reasons: list[list[str]]
-    warning: str = ""
+    withheld: Mapping[str, Array]
 
 
 @final
@@ -150,6 +175,8 @@ class _Guest:
         """Return the guest's current rows, or raise a ``DataError`` that says why they cannot be read."""
         try:
             return await self.source.read()
+        except ExportHeldError as error:
+            raise DataError(f"the guest's new export is held: {error}; {_ACCEPTANCE}") from None
         except DataError as error:
             raise DataError(f"the guest cannot read its current rows: {error}") from None
 
@@ -172,7 +199,7 @@ class _Guest:
         responses = await self._ask_hosts(dict.fromkeys(self.me.roster["host"], query), ServedRows, len(x))
 
         results = await self._combine(x, responses, np.flatnonzero(is_known), is_known)
-        return _make_answer(request, results, problem, describe_empty_columns(table))
+        return _make_answer(request, results, problem)
 
     async def _answer_current_rows(self, request: PredictionRequest, ids: Array) -> PredictionAnswer:
         """Predict rows of the guest's current table, which the hosts may have added since the start."""
@@ -186,7 +213,7 @@ class _Guest:
 
         is_unshared = np.any([own_rows < 0, *is_missing.values()], axis=0)
         problem = _describe_ids(request, is_unshared, "no row that all parties share")
-        return _make_answer(request, results, problem, describe_empty_columns(table))
+        return _make_answer(request, results, problem)
 
     async def _predict_at_hosts(
         self, id_digests: Array, is_wanted: Array, x: Array, positions: Array
@@ -199,7 +226,7 @@ class _Guest:
         is_known = is_wanted & ~np.any(list(is_missing.values()), axis=0)
         queried = np.flatnonzero(is_known)
         if not len(queried):
-            return _Results(Tensor(np.full(len(id_digests), np.nan)), None, []), is_missing
+            return _Results(Tensor(np.full(len(id_digests), np.nan)), None, [], {}), is_missing
 
         query = IdQuestion(self.state.round, Tensor(id_digests[queried]))
         responses = await self._ask_hosts(dict.fromkeys(is_missing, query), ServedIds, len(queried))
@@ -241,11 +268,11 @@ class _Guest:
         return RowAnswer(
             round=request.round,
             values=results.values,
-            problem=_join(*problems),
+            problem=_join(*problems, _describe_withheld(request, results)),
             missing_at=[[host for host, mask in is_missing.items() if mask[row]] for row in range(len(ids))],
             points=results.points,
             reasons=results.reasons,
-            warning=_join(rows.describe_unknown(all_rows), table_warning, results.warning),
+            warning=_join(rows.describe_unknown(all_rows), table_warning),
         )
 
     async def _look_up(self, id_digests: Array, is_wanted: Array) -> dict[str, Array]:
@@ -283,7 +310,7 @@ class _Guest:
 
         Raises:
             QuorumNotReached: a host timed out or withdrew.
-            DataError: a host cannot read its rows, or the query exceeds its quota.
+            DataError: a host cannot read its rows or holds its export, or the query exceeds its quota.
         """
         for host, query in queries.items():
             await self.me.send(host, query)
@@ -294,6 +321,9 @@ class _Guest:
             )
         except QuorumNotReached as error:
             for host, reason in (error.missing or {}).items():
+                if reason == HELD:
+                    jump = "is unfinished or differs sharply from its last"
+                    raise DataError(f"the new export of the host '{host}' {jump}; {_ACCEPTANCE}") from None
                 if reason == UNREADABLE:
                     remedy = "its owner finds the cause in its node's log, and the service recovers once that is mended"
                     raise DataError(f"the host '{host}' cannot read its current rows; {remedy}") from None
@@ -315,7 +345,7 @@ class _Guest:
     async def _combine(
         self, x: Array, responses: Mapping[str, ServedRows], queried: Array, is_known: Array
     ) -> _Results:
-        """Return the results for all rows of a request, with NaN where ``is_known`` is false.
+        """Return the results for all rows of a request, with NaN where ``is_known`` is false or a host withholds a row.
 
         ``queried`` are the rows to which the guest's features ``x`` and the hosts' responses belong.
         """
@@ -325,8 +355,12 @@ class _Guest:
             self.me, self.part, self.card, x, partials, sharing, self.protocol.deadline, self.state.round
         )
 
-        hosts_with_gaps = [host for host, response in responses.items() if response.has_empty_column]
-        warning = _join(*(f"a column that the model reads is empty at the host '{host}'" for host in hosts_with_gaps))
+        withheld = {}
+        for host, response in responses.items():
+            if response.withheld is not None:
+                withheld[host] = np.zeros(len(is_known), bool)
+                withheld[host][queried] = validate_known(response.withheld, len(queried), host)
+                is_known = is_known & ~withheld[host]
 
         def spread(of_queried: Array) -> Tensor:
             of_all = np.full((len(is_known), *of_queried.shape[1:]), np.nan)
@@ -334,28 +368,27 @@ class _Guest:
             return Tensor(of_all)
 
         if scored is None:
-            return _Results(spread(values), None, [], warning)
+            return _Results(spread(values), None, [], withheld)
 
         reasons_by_row: list[list[str]] = [[] for _ in is_known]
         for row, names in zip(queried.tolist(), scored.reasons.tolist(), strict=True):
             reasons_by_row[row] = [name for name in names if name and is_known[row]]
-        return _Results(spread(values), spread(scored.points), reasons_by_row, warning)
+        return _Results(spread(values), spread(scored.points), reasons_by_row, withheld)
 
 
-def _make_answer(request: PredictionRequest, results: _Results, problem: str, own_warning: str) -> PredictionAnswer:
+def _make_answer(request: PredictionRequest, results: _Results, problem: str) -> PredictionAnswer:
     """Return the answer to a request for rows of the guest's table."""
-    values, points, reason_codes, hosts_warning = results
-    warning = _join(own_warning, hosts_warning)
-    if points is None and warning:
-        return WarnedAnswer(request.round, values, problem, warning=warning)
-    if points is None:
-        return PredictionAnswer(request.round, values, problem)
+    problem = _join(problem, _describe_withheld(request, results))
+    if results.points is None:
+        return PredictionAnswer(request.round, results.values, problem)
+    return ScorecardAnswer(request.round, results.values, problem, points=results.points, reasons=results.reasons)
 
-    if warning:
-        return WarnedScorecardAnswer(
-            request.round, values, problem, points=points, reasons=reason_codes, warning=warning
-        )
-    return ScorecardAnswer(request.round, values, problem, points=points, reasons=reason_codes)
+
+def _describe_withheld(request: PredictionRequest, results: _Results) -> str:
+    """Say which ids of a request the hosts have scored anew too often; empty if there are none."""
+    limit = f"reached max_scores_per_id within {SCORE_WINDOW_DAYS} days"
+    clauses = [_describe_ids(request, mask, f"{limit} at the host '{host}'") for host, mask in results.withheld.items()]
+    return _join(*clauses)
 
 
 def _refuse(request: PredictionRequest, problem: str) -> PredictionAnswer:

@@ -1,4 +1,4 @@
-"""A host's program in a prediction service: it answers the guest's queries from its current rows, within a quota."""
+"""A host's program in a prediction service: it answers the guest's queries from its current rows, within its limits."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from hansa.core.message import Message
 from hansa.core.party import Party
-from hansa.core.protocol import Numbered, Withdraw
+from hansa.core.protocol import OWNER, Withdraw
+from hansa.core.protocol.messages import ExportRequest
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import DataError, DeadlineExpired, MessageError, NonFinite
 from hansa.vertical.engine import masked_scores
@@ -24,7 +25,9 @@ from hansa.vertical.inference.online import (
     predict_present,
     validate_digests,
 )
+from hansa.vertical.inference.score_counts import ScoreCounts
 from hansa.vertical.inference.service_messages import (
+    HELD,
     UNREADABLE,
     IdQuestion,
     ServedIds,
@@ -36,11 +39,12 @@ from hansa.vertical.inference.service_messages import (
 from hansa.vertical.inference.service_state import (
     ServiceSettings,
     ServiceState,
+    get_accepted_export,
     is_checkpoint_due,
     recover_state,
     start_state,
 )
-from hansa.vertical.inference.service_table import CurrentTable, Table
+from hansa.vertical.inference.service_table import CurrentTable, ExportHeldError, Table
 from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.scorecard import reasons
 from hansa.vertical.scorecard.card import ScorecardPart
@@ -59,11 +63,11 @@ async def run_host(protocol: ServiceSettings, me: Party) -> None:
     guest = me.roster["guest"][0]
     reasons.check_sharing(me, card, protocol.share_reasons)
 
-    source = CurrentTable(me, part, protocol.align)
+    source = CurrentTable(me, part, protocol.align, get_accepted_export(me))
     host = _Host(protocol, me, part, card if me.name in protocol.share_reasons else None, source)
     state = recover_state(me)
     if state is None:
-        state = await start_state(me, await source.read(), protocol.align, protocol.days)
+        state = await start_state(me, source, protocol.align, protocol.days)
         host.prepare_lookups()
         await me.send(guest, ModelPart(part.whole))
         if is_summed(part):
@@ -75,45 +79,38 @@ async def run_host(protocol: ServiceSettings, me: Party) -> None:
         if any(isinstance(message, ServiceClosed) for message in received or ()):
             return
         if received is not None:
-            state = await _continue_after_restart(me, state, received)
+            state = await host.continue_after_restart(state, received)
 
         with suppress(DataError):  # each answer will say so
             await source.read()
         host.prepare_lookups()
 
-    kinds: Any = (ServiceQuestion, IdQuestion, IdLookup, ServiceClosed)
+    kinds: Any = (ServiceQuestion, IdQuestion, IdLookup, ServiceClosed, ExportRequest)
+    last_query_time = me.now()
     while True:
         try:
-            query: ServiceQuestion | IdQuestion | IdLookup | ServiceClosed
-            _, query = await me.recv(kinds, within=state.find_timeout(protocol.idle, me.now()), sender=guest)
+            timeout = state.find_timeout(max(protocol.idle - (me.now() - last_query_time), 0.0), me.now())
+            query: ServiceQuestion | IdQuestion | IdLookup | ServiceClosed | ExportRequest
+            _, query = await me.recv(kinds, within=timeout, sender=(guest, OWNER))
         except DeadlineExpired:
             return
 
         if isinstance(query, ServiceClosed) or state.has_ended(me.now()):
             return
+        if isinstance(query, ExportRequest):
+            status = await source.review(query)
+            state = await host.save_acceptance(state)
+            await me.send(OWNER, status)
+            continue
+
+        last_query_time = me.now()
         if query.round <= state.round:  # a duplicate; a mask must never be used twice
             continue
 
         earlier_round = state.round
         state = await host.answer(state, query)
         if is_checkpoint_due(earlier_round, state.round):
-            await me.save(state)
-
-
-async def _continue_after_restart(me: Party, state: ServiceState, received: Sequence[Message]) -> ServiceState:
-    """Return a checkpoint's state with the round of the last query that the host received, so that no mask is used twice.
-
-    The checkpoint lacks the rows that were served since. A restart does not refill the quota all the same, because the
-    node counts each answer in its ledger before it leaves, and withholds those beyond the plan's quota.
-    """
-    last_round = max((query.round for query in received if isinstance(query, Numbered)), default=0)
-    if last_round > state.round:
-        # The guest may still be waiting for that answer. If it is not, it drops this message as a duplicate.
-        await me.send(me.roster["guest"][0], Withdraw(last_round, "it has just restarted"))
-        state = replace(state, round=last_round)
-
-    await me.save(state)
-    return state
+            state = await host.save(state)
 
 
 @final
@@ -134,6 +131,47 @@ class _Host:
         self._card = card
         self._source = source
         self._listed: tuple[Table, HostList] | None = None
+
+        saved_scores = me.saved.scores if isinstance(me.saved, ServiceState) else None
+        self._scores = ScoreCounts(protocol.max_scores_per_id, saved_scores)
+
+    async def save(self, state: ServiceState) -> ServiceState:
+        """Save a checkpoint with the accepted export and the counts of scores, and return it."""
+        state = replace(state, accepted=self._source.accepted, scores=self._scores.pack(self._get_hour()))
+        await self._me.save(state)
+        return state
+
+    async def save_acceptance(self, state: ServiceState) -> ServiceState:
+        """Save a checkpoint if another export has been accepted, so that all queries after a checkpoint concern its export."""
+        return state if self._source.accepted is state.accepted else await self.save(state)
+
+    async def continue_after_restart(self, state: ServiceState, received: Sequence[Message]) -> ServiceState:
+        """Return a checkpoint's state with the round of the last query that the host received, so that no mask is used twice.
+
+        The checkpoint lacks the rows that were served since. A restart does not refill the quota all the same, because the
+        node counts each answer in its ledger before it leaves, and withholds those beyond the plan's quota. The host does
+        not know which of the queries it has answered, so it counts a score for every id in them.
+        """
+        queries = [query for query in received if isinstance(query, ServiceQuestion | IdQuestion | IdLookup)]
+        for query in queries:
+            if not isinstance(query, IdLookup):
+                self._count_scores(_validate_query(query, state))
+
+        last_round = max((query.round for query in queries), default=0)
+        if last_round > state.round:
+            # The guest may still be waiting for that answer. If it is not, it drops this message as a duplicate.
+            await self._me.send(self._me.roster["guest"][0], Withdraw(last_round, "it has just restarted"))
+            state = replace(state, round=last_round)
+
+        return await self.save(state)
+
+    def _count_scores(self, id_digests: Array) -> Array:
+        """Count a score of each id on the accepted export, and return a mask of those that have none left."""
+        accepted = self._source.accepted
+        return self._scores.charge(id_digests, "" if accepted is None else accepted.version, self._get_hour())
+
+    def _get_hour(self) -> int:
+        return int(self._me.now() // 3600)
 
     def prepare_lookups(self) -> None:
         """Compute the list of a small table's ids, so that the first lookup does not wait for it."""
@@ -158,12 +196,11 @@ class _Host:
         queried = _validate_query(query, state)
         try:
             table = await self._source.read()
-        except DataError:
-            await me.send(guest, Withdraw(query.round, UNREADABLE))
+        except DataError as error:
+            await me.send(guest, Withdraw(query.round, HELD if isinstance(error, ExportHeldError) else UNREADABLE))
             return replace(state, round=query.round)
 
-        hour = int(me.now() // 3600)
-        served, left = charge_quota(state.served, hour, len(queried), self._protocol.max_rows_per_day)
+        served, left = charge_quota(state.served, self._get_hour(), len(queried), self._protocol.max_rows_per_day)
 
         responses: Sequence[Message]
         if left < 0:  # the query exceeds the quota, so it was not charged
@@ -174,15 +211,20 @@ class _Host:
         else:
             responses = self._predict(table, state, query, queried, left)
 
+        state = await self.save_acceptance(replace(state, round=query.round, served=served))
         for response in responses:
             await me.send(guest, response)
-        return replace(state, round=query.round, served=served)
+        return state
 
     def _predict(
         self, table: Table, state: ServiceState, query: ServiceQuestion | IdQuestion, id_digests: Array, left: int
     ) -> list[Message]:
         """Return the partial result for some ids, and the reasons if the host shares them."""
         rows = table.index.find(id_digests)
+        is_withheld = np.zeros(len(rows), bool)
+        is_withheld[rows >= 0] = self._count_scores(id_digests[rows >= 0])
+        rows[is_withheld] = -1  # like a row that the host lacks, it then hides the other hosts' scores too
+
         keys = _derive_query_keys(state.keys, query)
         secret = self._me.secret("unknown", query.round)
         try:
@@ -191,14 +233,15 @@ class _Host:
             logging.getLogger(__name__).warning("%s: %s", self._me.name, error)
             return [Withdraw(query.round, "it cannot read a queried row")]
 
-        response: ServedRows = ServedIds(query.round, Tensor(values), left, answered=len(rows), known=Tensor(present))
+        known = present | is_withheld
+        response: ServedRows = ServedIds(query.round, Tensor(values), left, answered=len(rows), known=Tensor(known))
         if isinstance(query, ServiceQuestion):
-            if not present.all():
+            if not known.all():
                 return [Withdraw(query.round, "it no longer has a queried row")]
             response = ServedRows(query.round, Tensor(values), left, answered=len(rows))
 
-        if table.empty_columns:
-            response = replace(response, has_empty_column=True)
+        if is_withheld.any():
+            response = replace(response, withheld=Tensor(is_withheld))
 
         if self._card is None:
             return [response]

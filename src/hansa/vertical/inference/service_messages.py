@@ -11,6 +11,8 @@ from hansa.vertical.inference.lookup import TagList
 
 UNREADABLE: Final = "it cannot read its current rows"
 """The reason with which a host withdraws from a query. The cause may quote its data, so only its owner gets that."""
+HELD: Final = "its new export awaits its owner's acceptance"
+"""The reason with which a host withdraws while its export is held. Only its owner learns what has jumped."""
 
 
 class ServiceQuestion(Numbered, frozen=True):
@@ -32,14 +34,15 @@ class IdQuestion(Numbered, frozen=True):
 
 
 class _HostResponse(Numbered, frozen=True, kw_only=True, omit_defaults=True):
-    """What a host says about its table as a whole.
+    """The optional fields of a host's response.
 
     Args:
-        has_empty_column: whether a column that the model reads has no value in any row. It is not named, because the
-            guest would learn that everybody has that column's score for a missing value.
+        has_empty_column: never set. It is part of the tags' encoding, and stored journals hold it.
+        withheld: a mask of the queried rows that the host has scored anew too often; None if there are none.
     """
 
     has_empty_column: bool = False
+    withheld: Tensor | None = None
 
 
 class ServedRows(_HostResponse, frozen=True):
@@ -56,7 +59,7 @@ class ServedRows(_HostResponse, frozen=True):
     tag = "hansa.served-rows/1"
     discloses = (
         "the direction of each row at every split of a host, its embeddings, or the sum of all hosts' scores;"
-        " the remaining quota, and whether one of its columns is empty"
+        " the remaining quota, and which rows it has scored too often"
     )
 
     values: Tensor

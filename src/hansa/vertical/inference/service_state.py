@@ -17,8 +17,9 @@ from hansa.core.party import Party
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import DataError
 from hansa.vertical.engine.aligned_rows import Alignment
+from hansa.vertical.inference.export_profile import ExportProfile
 from hansa.vertical.inference.lookup import TagList
-from hansa.vertical.inference.service_table import Table
+from hansa.vertical.inference.service_table import CurrentTable
 from hansa.vertical.psi.protocol import PSI
 
 _CHECKPOINT_INTERVAL: Final = 256
@@ -40,6 +41,8 @@ class ServiceSettings(Protocol):
     @property
     def max_rows_per_day(self) -> int: ...
     @property
+    def max_scores_per_id(self) -> int: ...
+    @property
     def share_reasons(self) -> tuple[str, ...]: ...
 
 
@@ -55,6 +58,8 @@ class ServiceState(Message, frozen=True, omit_defaults=True, kw_only=True):
         aligned_ids: the digest of each aligned row's id, by which the party finds it after its table has changed.
         lists: at the guest, its copy of each host's list for lookups.
         ends: when the period of a service with ``days`` ends, on the party's clock.
+        accepted: the profile of the party's last accepted export.
+        scores: at a host, the packed :class:`~hansa.vertical.inference.score_counts.ScoreCounts`.
     """
 
     tag = "hansa.service-state/2"
@@ -69,6 +74,8 @@ class ServiceState(Message, frozen=True, omit_defaults=True, kw_only=True):
     aligned_ids: Tensor
     lists: dict[str, TagList] = msgspec.field(default_factory=lambda: {})  # noqa: PIE807
     ends: float | None = None
+    accepted: ExportProfile | None = None
+    scores: Tensor | None = None
 
     def table(self) -> dict[str, Array]:
         """Return the number of rows that the host served in each hour of its clock."""
@@ -91,15 +98,23 @@ def is_checkpoint_due(earlier_round: int, round: int) -> bool:
     return round // _CHECKPOINT_INTERVAL > earlier_round // _CHECKPOINT_INTERVAL
 
 
+def get_accepted_export(me: Party) -> ExportProfile | None:
+    """Return the last export that the party has accepted, in any attempt at the run."""
+    return me.saved.accepted if isinstance(me.saved, ServiceState) else None
+
+
 def recover_state(me: Party) -> ServiceState | None:
     """Return the party's checkpoint; None if this attempt at the run has none, and so has yet to align the rows."""
     saved = me.saved
     return saved if isinstance(saved, ServiceState) and saved.agreement == me.agreement else None
 
 
-async def start_state(me: Party, table: Table, settings: PSI, days: float) -> ServiceState:
-    """Align the party's rows for a new attempt at the run, which keeps the quota and the period of an earlier one."""
+async def start_state(me: Party, source: CurrentTable, settings: PSI, days: float) -> ServiceState:
+    """Align the party's rows for a new attempt at the run, which keeps the counts and the period of an earlier one."""
     saved = me.saved if isinstance(me.saved, ServiceState) else None
+
+    # The owner can accept an export only once the service runs, so a held one must not fail the start.
+    table = await source.read_even_if_held()
 
     # A new attempt uses fresh keys: an interrupted one may have used its own for queries after the last checkpoint.
     aligned = await table.rows.align(settings)
@@ -113,5 +128,12 @@ async def start_state(me: Party, table: Table, settings: PSI, days: float) -> Se
     if days and ends is None:
         ends = me.now() + days * SECONDS_PER_DAY
     return ServiceState(
-        agreement=me.agreement, alignment=aligned.alignment, round=0, served=served, aligned_ids=aligned_ids, ends=ends
+        agreement=me.agreement,
+        alignment=aligned.alignment,
+        round=0,
+        served=served,
+        aligned_ids=aligned_ids,
+        ends=ends,
+        accepted=source.accepted,
+        scores=None if saved is None else saved.scores,
     )

@@ -14,7 +14,7 @@ from typing import Final
 from hansa.core.escaping import printable, unmistakable
 from hansa.core.privacy.construction import OKAMOTO_UCHIYAMA, SECUREBOOST
 from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, THE_SERVER
-from hansa.core.terms import DEFAULT_ROWS_PER_DAY
+from hansa.core.terms import DEFAULT_ROWS_PER_DAY, DEFAULT_SCORES_PER_ID, SCORE_WINDOW_DAYS
 from hansa.deployment.guard.run_facts import RoleFacts, RunFacts, reads_option
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.node.owner_messages import PendingRun
@@ -233,6 +233,7 @@ def _describe_protection(statement: Statement, facts: RunFacts, sections: Mappin
         yield Item("Memorization", text, tone="open")
 
     yield from _describe_encryption(statement)
+    yield from _describe_repeated_scores(statement)
 
     # An owner who read this before every monthly training would learn to ignore it.
     if facts.has_new_data and not facts.is_model_compared and not statement.dp and "differencing" not in sections:
@@ -268,6 +269,22 @@ def _describe_protection(statement: Statement, facts: RunFacts, sections: Mappin
     if facts.weaker_settings:
         settings = ", ".join(f"{setting.name} = {setting.value}" for setting in facts.weaker_settings)
         yield Item("Weaker settings", as_sentence(f"unlike a new node, this one has {settings}"))
+
+
+def _describe_repeated_scores(statement: Statement) -> Iterator[Item]:
+    """Yield how closely the guest of a prediction service can follow one person, and who enforces that."""
+    protocol = statement.settings.get("protocol", {})
+    if protocol.get("name") != "prediction_service":
+        return
+
+    max_scores = protocol.get("max_scores_per_id", DEFAULT_SCORES_PER_ID)
+    text = (
+        f"Each host scores one person on at most {max_scores:,} of its exports in {SCORE_WINDOW_DAYS} days, and enforces"
+        " that itself. The guest still sees how anybody's score changes between those exports, which can show an event"
+        " such as a new delinquency, and can test every day whether a host has the person. Each further service or batch"
+        " prediction that you approve gives it more scores."
+    )
+    yield Item("Repeated scores", text)
 
 
 def _describe_shared_noise(statement: Statement) -> Iterator[Item]:

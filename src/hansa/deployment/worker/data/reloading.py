@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, final
 
 from hansa.core.examples import Shard
+from hansa.data.readers.formats.sniffing import sniff_scheme
+from hansa.data.readers.tokenizing.decompression import iter_decompressed
 from hansa.deployment.worker.data.binding import read_serialized, stat_files
 from hansa.deployment.worker.data.fingerprints import DataChangedError, read_check
 from hansa.errors import HansaError
@@ -29,6 +33,7 @@ class Reloader:
 
     Attributes:
         problem: why the last reading failed; empty if it did not. It may quote the data.
+        ends_mid_line: whether a text file lacked a final line break then. A file that is cut in its last cell still parses.
     """
 
     def __init__(self, entries: Mapping[str, Any], load: Callable[[], Shard]) -> None:
@@ -37,6 +42,7 @@ class Reloader:
         self._load = load
         self.problem = ""
         self._files = stat_files(self._binding)
+        self.ends_mid_line = self._has_open_line()
         self._next_reading = time.monotonic() + _MIN_INTERVAL
 
     def is_due(self) -> bool:
@@ -77,8 +83,23 @@ class Reloader:
             now = time.monotonic()
             self._next_reading = now + max(_MIN_INTERVAL, _IDLE_RATIO * (now - started))
 
+        self.ends_mid_line = self._has_open_line()
         self.problem = ""
         return shard
+
+    def _has_open_line(self) -> bool:
+        """Return whether a text file of a table may have lacked its final line break when it was read."""
+        if not self._binding.parsed_source.is_table:
+            return False
+
+        with suppress(HansaError, OSError):  # reading the rows reports that
+            # The reader of any other format notices a cut itself.
+            paths = [Path(path) for path, _, _ in self._files]
+            texts = [path for path in paths if path.is_file() and not sniff_scheme(path)]
+
+            # A file that has changed meanwhile may have been incomplete when it was parsed, whatever its end is now.
+            return any(map(_ends_mid_line, texts)) or (bool(texts) and stat_files(self._binding) != self._files)
+        return False
 
     def _note_problem(self, error: Exception) -> None:
         problem = str(error) if isinstance(error, HansaError) else f"{type(error).__name__}: {error}"
@@ -91,3 +112,10 @@ class Reloader:
         return (
             isinstance(error, DataChangedError) and approved is not None and error.found.settings != approved.settings
         )
+
+
+def _ends_mid_line(path: Path) -> bool:
+    last_chunks = deque(iter_decompressed(path), maxlen=2)
+
+    # In UTF-16, a zero byte may follow the line break.
+    return not b"".join(last_chunks).rstrip(b"\0").endswith((b"\n", b"\r"))
