@@ -333,7 +333,7 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
     n_columns = network.widths[-1]
     if network.loss == "survival":
         part = GraphPart("survival")
-        risks = compute_risks(part.cast(Value(part, sum_name), np.float64), n_columns)
+        risks = compute_risks(part.cast(Value(part, f"sum_{len(layers) - 1}"), np.float64), n_columns)
         result = part.cast(risks, params.flat.dtype)
         nodes += [*part.nodes, helper.make_node("Identity", [result.name], ["output"])]
         tensors += part.constants

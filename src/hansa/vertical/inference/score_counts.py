@@ -8,7 +8,7 @@ refusal would otherwise tell the guest the day on which that row changed.
 
 from __future__ import annotations
 
-from typing import Final, final
+from typing import Any, Final, final
 
 import numpy as np
 
@@ -32,7 +32,8 @@ class ScoreCounts:
         self._max_scores = max_scores
         self._scores: dict[bytes, dict[bytes, int]] = {}
         if saved is not None:
-            for id_digest, version, hour in np.frombuffer(saved.array.tobytes(), _RECORD).tolist():
+            records: list[Any] = np.frombuffer(saved.array.tobytes(), _RECORD).tolist()
+            for id_digest, version, hour in records:
                 self._scores.setdefault(id_digest, {})[version] = hour
 
     def charge(self, id_digests: Array, version: str, hour: int) -> Array:
