@@ -38,6 +38,8 @@ _TABLE = {
     "ids": "visit",
     "event": "sick",
     "event_value": "2",
+    "competing_value": "1",
+    "horizon": 50,
     "exposure": "grade",
     "person": "mrn",
 }
@@ -86,6 +88,8 @@ _COMPANIONS = {
     "positive_class": {"target": "sick"},
     "event": {"target": "age"},
     "event_value": {"target": "age", "event": "grade"},
+    "competing_value": {"target": "age", "event": "grade", "event_value": "2", "horizon": 50},
+    "horizon": {"target": "age", "event": "sick"},
     "categories": {"encode": "grade"},
     "drop_first": {"encode": "grade"},
     "prompt": {"response": "text", "task": "causal_lm"},

@@ -137,6 +137,20 @@ def test_each_answer_says_that_an_export_is_faulty(tmp_path, model, name):
     drive(scenario())
 
 
+def test_an_approval_does_not_accept_a_later_export_than_the_owner_has_seen(tmp_path):
+    async def scenario():
+        async with serve(tmp_path, "trees") as service:
+            table = service.tables[HOST]
+            service.export(HOST, table.assign(**{COLUMNS[HOST][0]: None}).to_csv(index=False))
+            assert await service.review(HOST)
+
+            service.export(HOST, table.iloc[: len(table) // 3].to_csv(index=False))
+            await service.ask()
+            assert [export.is_accepted for export in await service.review(HOST, accept=True)] == [False]
+
+    drive(scenario())
+
+
 @pytest.mark.parametrize("name", [GUEST, HOST])
 def test_an_empty_column_is_held_until_its_owner_accepts_it(tmp_path, monkeypatch, name):
     column = COLUMNS[name][0]

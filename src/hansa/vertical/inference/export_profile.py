@@ -178,6 +178,8 @@ def _compare_columns(accepted: ExportProfile, export: Export) -> Iterator[str]:
 def _select_amount_bins(rows: Array) -> Array:
     """Return the bins of a column's amounts: its numbers other than zero, and other than a code that most of them are."""
     bins = np.arange(_FIRST_VALUE_BIN, len(rows))
+
+    # In a column of only a few distinct numbers, a frequent one is an ordinary value and no code.
     is_dominant = (rows[bins] > rows[bins].sum() / 2) & (np.count_nonzero(rows[bins]) > len(_QUANTILES) / 2)
     amount_bins: Array = bins[~is_dominant]
     return amount_bins

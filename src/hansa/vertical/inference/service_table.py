@@ -78,6 +78,7 @@ class CurrentTable:
         self._ends_mid_line = False
         self._problem = ""  # why the model cannot read that shard
         self._held: Export | None = None
+        self._shown: Export | None = None  # the held export that the owner was last told of
         self._jumps = ""  # why that export is held
         self.accepted = accepted
         self.last_readable: Table | None = None
@@ -111,7 +112,7 @@ class CurrentTable:
 
     async def review(self, request: ExportRequest) -> ExportStatus:
         """Tell the owner whether an export is held, and accept it if the owner asks for that."""
-        reported = self._held
+        reported = self._shown or self._held
         try:
             await self.read_even_if_held()
         except DataError:
@@ -125,6 +126,8 @@ class CurrentTable:
         is_accepted = request.accept and reported is not None and not list_jumps(make_profile(reported), export)
         if is_accepted:
             self._accept(export)
+        else:
+            self._shown = export
         return ExportStatus(request.round, export.version, self._jumps, is_accepted)
 
     def _take_new_version(self) -> None:
@@ -152,8 +155,9 @@ class CurrentTable:
             self._accept(export)
 
     def _accept(self, export: Export) -> None:
-        self._held = None
+        self._held = self._shown = None
 
-        # The accepted rows may return in a file that is just being written, which must not make open lines ordinary.
+        # The same rows may return in a file that still lacks its final line break. A new profile would record that as
+        # normal, and later cuts would then go unnoticed.
         if self.accepted is None or self.accepted.version != export.version or self.accepted.ends_mid_line:
             self.accepted = make_profile(export)
