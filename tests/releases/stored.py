@@ -20,6 +20,8 @@ from tests.releases.harness import (
 )
 from tests.releases.stored_homes import check_homes
 
+_SUMMED_COX_RUN: Final = "hazards"
+"""Hansa no longer sums the Cox loss over sites, so this run keeps its records and its model, but cannot resume."""
 _EXACT_DEFAULTS: Final = 'defaults = "0.8"'
 _RENAMED_COMMANDS: Final = {
     ("audit", "check"): ("audit", "verify-proof"),
@@ -132,7 +134,7 @@ def _check_interrupted_run(name: str, expected: Table, breaks: Breaks, *, is_cor
         return
 
     with breaks.step(f"{folder}: resume"):
-        is_exact = _EXACT_DEFAULTS in plan.read_text(encoding="utf-8")
+        is_exact = _EXACT_DEFAULTS in plan.read_text(encoding="utf-8") and name != _SUMMED_COX_RUN
 
         # The last recorded round may lie after the checkpoint, and is then made again.
         kept = list_metrics(hs.read_run(folder).records)[:-1]
