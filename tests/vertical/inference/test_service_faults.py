@@ -141,10 +141,10 @@ def test_an_approval_does_not_accept_a_later_export_than_the_owner_has_seen(tmp_
     async def scenario():
         async with serve(tmp_path, "trees") as service:
             table = service.tables[HOST]
-            service.export(HOST, table.assign(**{COLUMNS[HOST][0]: None}).to_csv(index=False))
+            service.export(HOST, table.iloc[: len(table) * 2 // 3].to_csv(index=False))
             assert await service.review(HOST)
 
-            service.export(HOST, table.iloc[: len(table) // 3].to_csv(index=False))
+            service.export(HOST, table.iloc[: len(table) // 6].to_csv(index=False))
             await service.ask()
             assert [export.is_accepted for export in await service.review(HOST, accept=True)] == [False]
 
