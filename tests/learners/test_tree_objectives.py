@@ -214,6 +214,12 @@ def test_bagging_keeps_pooled_class_shares_with_skewed_and_tiny_parties(learner)
 def test_exports_predict_and_explain(loss, how):
     model = train(how, loss, TARGETS[loss], parties=3 if how == "horizontal" else 1)
     learner, params = BoostedTrees(loss=loss, max_bins=16), encode_trees(model)
+    if model.loss == "survival":  # neither format can express its risks
+        for export in (to_xgboost, to_lightgbm):
+            with pytest.raises(HansaError, match=r"export an \.onnx file"):
+                export(learner, params)
+        return
+
     first = xgboost.Booster(model_file=bytearray(to_xgboost(learner, params)))
     second, rows = lightgbm.Booster(model_str=to_lightgbm(learner, params).decode()), xgboost.DMatrix(X)
     assert ("estimated" in first.attr("cover")) == (how == "bagging")
