@@ -183,7 +183,8 @@ class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         events: those of them who have a row of the second of two classes; None if it is withheld or unknown.
         risks: the figures of that class's probabilities, if there are any.
         by, subgroups: the column that divides the people, and the results of each part.
-        horizon: that of a survival model. Its second class is the event by then, and the rows are weighted for censoring.
+        horizon: the time by which a survival model predicts the risk. The second class is then the event by that time,
+            and the rows are weighted for censoring.
         c_index_interval: the 95% confidence interval of its metric ``c_index``, which compares the people of one site.
     """
 

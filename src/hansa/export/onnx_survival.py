@@ -24,10 +24,10 @@ def compute_risks(outputs: Value, n_outputs: int) -> Value:
 
     # A product with this triangle adds up the earlier intervals.
     earlier = np.triu(np.ones((len(survival.WIDTHS),) * 2), k=1)
-    log_chances_to_pass = total_hazards * -survival.WIDTHS
-    chances_to_reach = part.apply("Exp", part.apply("MatMul", log_chances_to_pass, earlier))
-    chances_to_end = part.apply("Sub", 1.0, part.apply("Exp", log_chances_to_pass))
+    log_interval_survival = total_hazards * -survival.WIDTHS
+    survival_at_start = part.apply("Exp", part.apply("MatMul", log_interval_survival, earlier))
+    event_probabilities = part.apply("Sub", 1.0, part.apply("Exp", log_interval_survival))
 
-    incidences = chances_to_reach * chances_to_end * hazards[0] / total_hazards
+    incidences = survival_at_start * event_probabilities * hazards[0] / total_hazards
     risks = part.apply("ReduceSum", incidences, np.array([1], np.int64))
     return part.apply("Min", risks, survival.MAX_RISK)

@@ -18,7 +18,7 @@ of Statistics 10(1), 1982. There, each interval has a free baseline. Here the lo
 and of a public horizon alone, so it needs no sum by time, and differential privacy can clip its gradient.
 
 The risk is the cumulative incidence of the first cause, sum over k of S_k (1 - exp(-w_k h_k)) h_1k / h_k, where the interval
-has the width w_k, h_k is the hazard of all causes, and S_k is the chance of reaching it. Times are fractions of the horizon.
+has the width w_k, h_k is the hazard of all causes, and S_k is the probability of reaching it. Times are fractions of the horizon.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ def compute_terms(outputs: Array, target: Array) -> Terms:
     losses = np.einsum("rci,rci->r", expected, 1 + log_hazards - bounded)
     hessians = expected.reshape(-1, _N_INTERVALS) @ np.square(CURVES).T
 
-    # An observed event lies in one interval of one cause.
+    # Each observed event has one cause and one interval.
     rows = np.flatnonzero(endings != CENSORED)
     events = (rows, endings[rows] - 1, np.searchsorted(_EDGES[1:-1], times[rows]))
     losses[rows] -= log_hazards[events] - math.log(10)
@@ -173,8 +173,8 @@ def compute_risks(outputs: Array) -> Array:
     total_hazards = hazards.sum(axis=1)
 
     cumulative = total_hazards * WIDTHS
-    chances_to_reach = np.exp(cumulative - cumulative.cumsum(axis=1))
-    incidences = chances_to_reach * -np.expm1(-cumulative) * hazards[:, 0] / total_hazards
+    survival_at_start = np.exp(cumulative - cumulative.cumsum(axis=1))
+    incidences = survival_at_start * -np.expm1(-cumulative) * hazards[:, 0] / total_hazards
     return np.minimum(incidences.sum(axis=1), MAX_RISK)
 
 

@@ -102,7 +102,7 @@ def list_model_lines(model: AnswerView) -> list[Effect]:
 
 
 def refer_to_curve(model: AnswerView) -> str:
-    """Return the text that stands in place of a spline's coefficients."""
+    """Return the text that replaces a spline's coefficients."""
     has_curves = any(table.kind == CURVE for table in model.tables.values())
     return "see the curve" if has_curves else "no curve"
 

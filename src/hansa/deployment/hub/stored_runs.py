@@ -31,7 +31,7 @@ def list_expired(table: RunTable, until: float, limit: int) -> list[Record]:
 
 
 def require_unused(table: RunTable, run: str) -> None:
-    """Raise a ``ConfigError`` if a run that is under way has ``run`` as an input."""
+    """Raise a ``ConfigError`` if a run in progress has ``run`` as an input."""
     for user in table.all(_UNDER_WAY):
         if run in user.described.earlier.values():
             raise ConfigError(

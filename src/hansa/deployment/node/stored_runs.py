@@ -38,7 +38,7 @@ def name_kept_model(runs: NodeRunTable, node: str, run: str) -> str:
 
 
 def require_unused(runs: NodeRunTable, run: str) -> None:
-    """Raise a ``ConfigError`` if a run is under way, or is an input of one that is."""
+    """Raise a ``ConfigError`` if a run is in progress, or is an input of one that is."""
     for user in runs.all(UNDER_WAY):
         if user.state == "pending":
             remedy = f"reject it first: hansa reject {user.run}"

@@ -38,7 +38,7 @@ class BinTask(SumTask, frozen=True):
     """One round of the search for bin edges: the request for the row counts up to each threshold, and the target sums.
 
     Args:
-        thresholds: those of all columns, concatenated. The target comes last if the loss needs its quantiles.
+        thresholds: all columns' thresholds, concatenated. The target comes last if the loss needs its quantiles.
         ends: the end offset of each column's thresholds.
         outputs: the number of model outputs; 0 for a regression whose loss follows from the targets.
         centre: the value from which the targets' absolute deviations are summed.

@@ -1,6 +1,6 @@
 """Turns censored follow-up into a weighted yes/no outcome at a horizon, so that a classifier's figures describe a risk.
 
-With G(t) the Kaplan-Meier chance of remaining uncensored until just before t, a person whose outcome is known at the
+With G(t) the Kaplan-Meier probability of remaining uncensored until just before t, a person whose outcome is known at the
 time t has the weight 1 / G(t), and so stands for those who were censored earlier. A competing event is a known "no".
 This inverse probability of censoring weighting gives the Brier score of Graf et al., Statistics in Medicine 18, 1999, and
 the cumulative AUC of Blanche, Dartigues and Jacqmin-Gadda, Statistics in Medicine 32, 2013.
@@ -50,12 +50,12 @@ def weigh_outcomes(horizon: Horizon, target: Array, sample_weights: Array | None
     # The target holds a competing event's time with a rounding error, which must not put it after a tied censoring.
     times = times - ROUNDING_ERROR * (endings == COMPETING)
 
-    chances = _estimate_chances(times, is_censored, weights)
-    factors = np.where(is_censored, _CENSORED_WEIGHT, 1 / chances)
+    probabilities = _estimate_censoring_survival(times, is_censored, weights)
+    factors = np.where(is_censored, _CENSORED_WEIGHT, 1 / probabilities)
     return Outcomes((endings == EVENT).astype(np.int64), weights * factors, reaches_horizon=True)
 
 
-def _estimate_chances(times: Array, is_censored: Array, weights: Array) -> Array:
+def _estimate_censoring_survival(times: Array, is_censored: Array, weights: Array) -> Array:
     """Return G at each row's time. At equal times the events come first, so they are not at risk of being censored then."""
     _, positions = np.unique(times, return_inverse=True)
     censored = np.bincount(positions, weights * is_censored)
@@ -63,5 +63,5 @@ def _estimate_chances(times: Array, is_censored: Array, weights: Array) -> Array
     staying = leaving[::-1].cumsum()[::-1] - leaving
 
     shares_kept = np.divide(staying, staying + censored, out=np.ones(len(staying)), where=censored > 0)
-    chances: Array = np.append(1.0, shares_kept.cumprod())[positions]
-    return chances
+    probabilities: Array = np.append(1.0, shares_kept.cumprod())[positions]
+    return probabilities

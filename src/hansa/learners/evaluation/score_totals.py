@@ -56,7 +56,7 @@ class ScoreLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         has_probabilities: whether the scores are probabilities. Otherwise they are the sigmoid of a margin.
         within_sites: whether the totals have the sums for the score within sites.
         difference: whether they also have those for its difference from a second model's.
-        horizon: that of a survival model, whose totals are a weighted classifier's; see :mod:`.censoring`.
+        horizon: a survival model's horizon. Its totals are a weighted classifier's; see :mod:`.censoring`.
     """
 
     classes: int

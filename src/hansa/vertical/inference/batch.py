@@ -144,7 +144,7 @@ class JointPrediction(Protocol):
             true labels. With it, a model of numbers or counts reports no metrics. The predictions are unaffected.
         align: the PSI settings; an id that any host lacks gets no prediction.
         share_reasons: with a scorecard, the hosts that name their own features in a row's reasons. The total shortfall of
-            the others stands beside the reasons, as in the column ``shortfall_bureau``. A host's node must allow it with
+            the others follows the reasons, as in the column ``shortfall_bureau``. A host's node must allow it with
             ``share_reasons`` in its policy.
         stability: with a scorecard, whether each party compares these rows with the training rows. It gets the population
             stability index of its own features, and the guest also that of the score. No message is added.

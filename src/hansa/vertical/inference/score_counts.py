@@ -1,4 +1,4 @@
-"""A host's bound on how often the guest of a prediction service has one person scored anew.
+"""A host's bound on the number of its exports on which a prediction service scores one person.
 
 The daily change of a person's score shows what has happened to her, such as a new delinquency. A host sees which of its
 rows the guest queries, so it can limit the number of its exports on which it scores each. A further request on the same

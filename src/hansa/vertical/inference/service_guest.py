@@ -134,7 +134,7 @@ async def _continue_after_restart(me: Party, state: ServiceState) -> ServiceStat
 class _Results(NamedTuple):
     """The predictions for a request. A scorecard also has points and reasons; see :class:`ScorecardAnswer`.
 
-    ``withheld`` has a mask of the ids that a host has scored anew too often, for each such host.
+    ``withheld`` has a mask of the ids that a host has scored on too many exports, for each such host.
     """
 
     values: Tensor
@@ -396,7 +396,7 @@ def _make_answer(request: PredictionRequest, results: _Results, problem: str) ->
 
 
 def _describe_withheld(request: PredictionRequest, results: _Results) -> str:
-    """Say which ids of a request the hosts have scored anew too often; empty if there are none."""
+    """Say which ids of a request the hosts have scored on too many exports; empty if there are none."""
     limit = f"reached max_scores_per_id within {SCORE_WINDOW_DAYS} days"
     clauses = [_describe_ids(request, mask, f"{limit} at the host '{host}'") for host, mask in results.withheld.items()]
     return _join(*clauses)

@@ -38,7 +38,7 @@ class _HostResponse(Numbered, frozen=True, kw_only=True, omit_defaults=True):
 
     Args:
         has_empty_column: never set. It is part of the tags' encoding, and stored journals hold it.
-        withheld: a mask of the queried rows that the host has scored anew too often; None if there are none.
+        withheld: a mask of the queried rows that the host has scored on too many exports; None if there are none.
     """
 
     has_empty_column: bool = False
