@@ -34,6 +34,8 @@ DEFAULT_SCORES_PER_ID: Final = 4
 """The number of a host's exports on which such a service scores one person within the window."""
 SCORE_WINDOW_DAYS: Final = 30
 """The days for which a person's score counts towards that number."""
+RENEWED_SERVICE: Final = "renewed service"
+"""The input under which a node gives a service with a period its party's last state in the one that it renews."""
 
 Drawing: TypeAlias = Literal["all", "uniform", "turns", "other", "poisson", "any"]
 """The client sampling scheme.

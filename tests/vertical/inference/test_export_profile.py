@@ -174,3 +174,24 @@ def test_the_final_line_break_is_followed_in_any_text_file(tmp_path, name, pack)
     file.write_bytes(pack("id,history\r\nC1,23"))
     reloader.reload()
     assert reloader.ends_mid_line
+
+
+@pytest.mark.parametrize("size", SIZES[1:])
+def test_dates_may_advance_but_not_swap(read, size):
+    rng = np.random.default_rng(size)
+    people = draw(rng, 0, size).assign(opened=np.datetime64("2020-01-01") + rng.integers(0, 2200, size))
+    accepted = make_profile(read(people))
+
+    later = people.assign(paid=people.paid + np.timedelta64(90, "D"))
+    assert not list_jumps(accepted, read(later))
+
+    next_day = people.assign(paid=people.paid + np.timedelta64(1, "D"))
+    swapped = next_day.rename(columns={"paid": "opened", "opened": "paid"})
+    assert list_jumps(accepted, read(swapped)) == ["the columns 'paid' and 'opened' look swapped"]
+
+
+def test_a_first_export_is_held_only_for_an_empty_column(read):
+    people = draw(np.random.default_rng(0), 0, 60)
+    assert not list_jumps(None, read(people))
+    assert list_jumps(None, read(people.assign(limit=np.nan))) == ["the column 'limit' is empty"]
+    assert not list_jumps(None, read(people[:5].assign(limit=np.nan)))

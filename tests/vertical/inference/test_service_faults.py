@@ -268,12 +268,17 @@ def test_a_column_that_only_a_variable_reads_is_compared_too():
     assert "bonus" in run.states["guest"].accepted.columns
 
 
-def test_a_request_with_its_own_values_does_not_need_the_guests_rows(tmp_path):
+def test_a_request_with_its_own_values_needs_no_rows_of_the_guest_but_waits_for_a_held_export(tmp_path):
     async def scenario():
         async with serve(tmp_path) as service:
             service.export(GUEST, None)
             answer = await service.ask(*PEOPLE[["income", "housing"]][:2].to_dict("records"))
             np.testing.assert_allclose(answer.values.array, service.first.values.array, atol=1e-7)
             assert "the guest cannot read its current rows" in answer.warning
+
+            table = service.tables[GUEST]
+            service.export(GUEST, table.assign(income=table.income * 100).to_csv(index=False))
+            answer = await service.ask(*PEOPLE[["income", "housing"]][:2].to_dict("records"))
+            assert not answer.values.array.size and "the guest's new export is held" in answer.problem
 
     drive(scenario())

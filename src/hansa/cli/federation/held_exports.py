@@ -25,10 +25,15 @@ def print_held_exports(home_dir: Path, home: Path | None, run: str = "") -> bool
         return False
 
     for export in exports:
+        if not export.jumps:
+            hint(f"the service {export.run} is still reading its rows; ask again to see whether it holds an export")
+
+    held = [export for export in exports if export.jumps]
+    for export in held:
         show(f"The service {export.run} gives no scores, because its export {export.version} differs from the last:")
         show(f"  {printable(export.jumps, _MAX_CHARS)}")
         show(f"Mend the export, or if it is right, accept it: hansa approve {export.run[:6]}{same_home(home)}")
-    return bool(exports)
+    return bool(held)
 
 
 def accept_export(home_dir: Path, run: str, json: bool) -> bool:
@@ -41,7 +46,7 @@ def accept_export(home_dir: Path, run: str, json: bool) -> bool:
     if not exports:
         return False
 
-    (export,) = exports
+    export = min(exports, key=lambda export: export.is_accepted)  # a node may be both the guest and a host
     jumps = printable(export.jumps, _MAX_CHARS)
     if not export.is_accepted:
         raise ConfigError(f"the service has only now read this export: {jumps}. To accept it, repeat the command")

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, final
 
 from hansa.core.protocol import Withdraw
+from hansa.core.terms import RENEWED_SERVICE
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
 from hansa.deployment.guard import driver_runs
@@ -103,6 +104,7 @@ class ActiveRuns:
         home: Path,
     ) -> None:
         self._home = home
+        self._clock = clock
         self._sign = sign
         self._name = name
         self._settings = settings
@@ -241,6 +243,8 @@ class ActiveRuns:
         inputs = self._find_input_runs(offer)
         if any(described.roles[role].starts for role in described.roles_at(self._name, offer.hosts)):
             inputs |= dict.fromkeys(described.files, (offer.run, ""))
+        if described.summary.terms.period:
+            inputs |= self._find_renewed_service(offer)
 
         return RunSpec(
             run=offer.run,
@@ -257,7 +261,13 @@ class ActiveRuns:
             withdraws=Withdraw.tag in described.classes,
             counted=find_data_owner(offer, described, self._name) if self._budgets.counts(offer.run) else "",
             secret=described.summary.secret,
+            measure_age=partial(self._measure_age, offer.run) if described.summary.terms.period else None,
         )
+
+    def _measure_age(self, run: str) -> float:
+        """Return the seconds since a run's last attempt began on this node."""
+        began = self._runs.began(run)
+        return 0.0 if began is None else self._clock() - began
 
     def _make_data_checks(self, offer: Offer, start: Start, described: Described) -> dict[str, Any]:
         """Return the entries with which a worker verifies the data's version, and encodes it as the run does."""
@@ -355,6 +365,26 @@ class ActiveRuns:
             for name, earlier in input_offers.items()
             if earlier.submitter in (offer.submitter, member)
         }
+
+    def _find_renewed_service(self, offer: Offer) -> dict[str, tuple[str, str]]:
+        """Return, as an input, the latest other service with a period that has served the same model from the same data.
+
+        A renewal goes on from the export that this one accepted last. Otherwise it would accept one that is held.
+        """
+        parties = [party for party, host in offer.hosts.items() if host == self._name]
+
+        def has_state(run: str) -> bool:
+            return any(self._journal.last_state(run, party) for party in parties)
+
+        if not offer.inputs or has_state(offer.run):
+            return {}
+
+        for run in self._runs.list_approved(offer.data):
+            earlier = self._runs.offer(run)
+            described = self._runs.described(run) if earlier.inputs == offer.inputs else None
+            if described is not None and described.summary.terms.period and has_state(run):
+                return {RENEWED_SERVICE: (run, earlier.plan)}
+        return {}
 
     def end(self, end: End) -> None:
         """Stop this node's programs in a run that has ended or continues without this node."""

@@ -23,7 +23,10 @@ class ReviewExports(Message, frozen=True):
 
 
 class HeldExport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The export that the service ``run`` has held; see :class:`~hansa.core.protocol.messages.ExportStatus`."""
+    """The export that the service ``run`` has held; see :class:`~hansa.core.protocol.messages.ExportStatus`.
+
+    ``jumps`` is empty if the service was too busy to say whether it holds one.
+    """
 
     run: str
     version: str

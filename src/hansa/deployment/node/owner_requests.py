@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final, final
 
 from hansa.core.message import decode, encode, fields_of
@@ -69,7 +69,7 @@ class OwnerRequests:
         if type(number) is not int or len(frame) > INLINE or (run, number) in self._pending:
             raise MessageRefused(f"invalid request: it needs a unique request number and at most {INLINE:,} bytes")
 
-        return await self._deliver(run, number, tag, frame)
+        return await self._deliver(run, self._list_parties(run), number, tag, frame)
 
     async def review_exports(self, run: str, *, accept: bool) -> list[HeldExport]:
         """Return the exports that the services hold; see :class:`~hansa.deployment.node.held_exports.ReviewExports`.
@@ -82,32 +82,34 @@ class OwnerRequests:
         if accept and len(services) > 1:
             raise ConfigError(f"{len(services)} services on this node match the prefix {run!r}; see: hansa pending")
 
-        exports = await asyncio.gather(*(self._review_export(service, accept) for service in services))
-        return [export for export in exports if export is not None]
+        reviews = [self._review_export(run, party, accept) for run in services for party in self._list_parties(run)]
+        return [export for export in await asyncio.gather(*reviews) if export is not None]
 
-    async def _review_export(self, run: str, accept: bool) -> HeldExport | None:
+    async def _review_export(self, run: str, party: str, accept: bool) -> HeldExport | None:
         request = ExportRequest(secrets.randbits(62), accept)
         try:
             async with asyncio.timeout(None if accept else _LISTING_PATIENCE):
-                frame = await self._deliver(run, request.round, request.tag, encode(request))
+                frame = await self._deliver(run, [party], request.round, request.tag, encode(request))
         except TimeoutError:
-            return None
+            return HeldExport(run, version="", jumps="", is_accepted=False)
 
         status = decode(frame, ExportStatus)
         return HeldExport(run, status.version, status.jumps, status.is_accepted) if status.jumps else None
 
-    async def _deliver(self, run: str, number: int, tag: str, frame: bytes) -> bytes:
-        """Hand a request to the node's program, and wait for the reply with its number."""
-        active_run = self._active.get(run)
-        if active_run is None:
+    def _list_parties(self, run: str) -> list[str]:
+        """Return this node's parties in an active run."""
+        return [party for party, host in self._active[run].spec.hosts.items() if host == self._name]
+
+    async def _deliver(self, run: str, parties: Sequence[str], number: int, tag: str, frame: bytes) -> bytes:
+        """Hand a request to the programs of some parties, and wait for the first reply with its number."""
+        if run not in self._active:
             raise ConfigError(f"run {run} ended before it answered")
 
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._pending[run, number] = future
         try:
-            for party, host in active_run.spec.hosts.items():
-                if host == self._name:
-                    self._supervisor.deliver(run, OWNER, party, Body(tag, len(frame), frame))
+            for party in parties:
+                self._supervisor.deliver(run, OWNER, party, Body(tag, len(frame), frame))
             return await future
         finally:
             del self._pending[run, number]

@@ -12,6 +12,8 @@ bins, it is about (1/m + 1/n) times a chi-squared variable with b - 1 degrees of
 properties of the population stability index", Journal of Risk Model Validation, 2020). The limit adds that variable's
 mean and four standard deviations. Unlike there, every bin's share is first raised by 1 %, so that a rare value may
 appear or vanish.
+
+Dates advance with every export, so they have no distribution to compare. Only their gaps and their swaps are found.
 """
 
 from __future__ import annotations
@@ -45,6 +47,8 @@ _SAMPLED_PERSONS: Final = 1000
 _CHANCE_OF_SWAP: Final = 1 / 3
 """The share of changes that look like a swap if one column is the other's previous value, such as last month's arrears."""
 _MIN_MOVED_PERSONS: Final = 8
+_MIN_EMPTY_ROWS: Final = 30
+"""A few rows may all lack an optional value by chance."""
 _LAST_ROWS: Final = 3
 """One or two customers may leave from the end of a table by chance."""
 
@@ -81,12 +85,14 @@ class ColumnProfile(msgspec.Struct, frozen=True):
     Args:
         rows: the number of rows in each bin.
         sampled_bins: the bin of each sampled person.
+        is_date: whether its numbers are dates.
     """
 
     edges: list[float]
     categories: list[str]
     rows: list[int]
     sampled_bins: bytes
+    is_date: bool = False
 
 
 @final
@@ -121,7 +127,7 @@ def make_profile(export: Export) -> ExportProfile:
         categories = _choose_categories(column)
         bins = _locate(column, edges, categories)
         rows = np.bincount(bins, minlength=_FIRST_VALUE_BIN + len(edges) + len(categories) + 1)
-        columns[name] = ColumnProfile(edges, categories, rows.tolist(), bins[sampled_rows].tobytes())
+        columns[name] = ColumnProfile(edges, categories, rows.tolist(), bins[sampled_rows].tobytes(), column.is_date)
 
     outer_ids = np.concatenate([export.id_digests[:1], export.id_digests[-_LAST_ROWS:]])
     return ExportProfile(
@@ -134,8 +140,15 @@ def make_profile(export: Export) -> ExportProfile:
     )
 
 
-def list_jumps(accepted: ExportProfile, export: Export) -> list[str]:
-    """Describe each way in which an export jumps from the accepted one. Only the party's owner may read these clauses."""
+def list_jumps(accepted: ExportProfile | None, export: Export) -> list[str]:
+    """Describe each way in which an export jumps from the accepted one. Only the party's owner may read these clauses.
+
+    Without an accepted export, the only fault that can be seen is a column without any value.
+    """
+    if accepted is None:
+        empty = [name for name, column in export.columns.items() if column.absent.all()]
+        return [f"the column '{name}' is empty" for name in empty if len(export.id_digests) >= _MIN_EMPTY_ROWS]
+
     if export.version and export.version == accepted.version:
         return []
     return [*_compare_rows(accepted, export), *_compare_columns(accepted, export), *_find_swaps(accepted, export)]
@@ -167,12 +180,20 @@ def _compare_columns(accepted: ExportProfile, export: Export) -> Iterator[str]:
         bins = _locate(export.columns[name], profile.edges, profile.categories)
         before = np.array(profile.rows)
         after = np.bincount(bins, minlength=len(before))
-        amounts = _select_amount_bins(before)
+        if profile.is_date and export.columns[name].is_date:
+            before = _merge_value_bins(before)
+            after = _merge_value_bins(after)
 
+        amounts = _select_amount_bins(before)
         has_new_amounts = profile.edges and _has_jumped(before[amounts], after[amounts], _MAX_INDEX_OF_AMOUNTS)
         if has_new_amounts or _has_jumped(before, after, _MAX_INDEX):
             change = "is empty" if after[_MISSING_BIN] == len(bins) else "has another distribution"
             yield f"the column '{name}' {change}"
+
+
+def _merge_value_bins(rows: Array) -> Array:
+    """Return a column's rows per bin, with all its numbers in one bin."""
+    return np.append(rows[:_ZERO_BIN], rows[_ZERO_BIN:].sum())
 
 
 def _select_amount_bins(rows: Array) -> Array:
@@ -264,12 +285,8 @@ def _choose_categories(column: Column) -> list[str]:
 
 
 def _get_numbers(column: Column) -> Array:
-    """Return the numbers of a column. Dates advance with every export, so each counts as the same number."""
-    if column.numbers is None:
-        return np.zeros(0)
-    if column.is_date:
-        return np.where(column.absent, np.nan, 1.0)
-    return np.asarray(column.numbers, np.float64)
+    """Return the numbers of a column; none if it holds categories."""
+    return np.zeros(0) if column.numbers is None else np.asarray(column.numbers, np.float64)
 
 
 def _locate(column: Column, edges: Sequence[float], categories: Sequence[str]) -> Array:

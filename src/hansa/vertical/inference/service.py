@@ -147,7 +147,7 @@ class PredictionService(Protocol):
     Args:
         align: the PSI settings.
         deadline: seconds that the guest waits for the hosts' responses to a request.
-        idle: seconds without a request after which a service without ``days`` shuts down.
+        idle: seconds without a query to the hosts after which a service without ``days`` shuts down.
         max_rows_per_day: the maximum number of rows that each host serves in 24 hours. The lookup of an id counts as a
             row too.
         max_scores_per_id: the maximum number of its exports on which a host scores one id in 30 days. Every change of a

@@ -85,11 +85,10 @@ async def run_guest(protocol: ServiceSettings, me: Party) -> None:
 
     guest = _Guest(protocol, me, part, card, source, state)
     kinds: Any = (PredictionRequest, ExportRequest)
-    last_request_time = me.now()
     while True:
         try:
-            # Idle out before the hosts do, so that they are still up for a last-moment request.
-            idle = protocol.idle - (me.now() - last_request_time)
+            # Idle out before the hosts do, so that they are still up for a last-moment request. They hear only of queries.
+            idle = protocol.idle - (me.now() - guest.last_query_time)
             timeout = max(guest.state.find_timeout(idle, me.now()) - protocol.deadline, 0.0)
             request: PredictionRequest | ExportRequest
             _, request = await me.recv(kinds, within=timeout, sender=OWNER)
@@ -103,7 +102,6 @@ async def run_guest(protocol: ServiceSettings, me: Party) -> None:
             response = await source.review(request)
         else:
             response = await guest.answer(request)
-            last_request_time = me.now()
 
         # The owner may rely on an acceptance as soon as the response arrives.
         if source.accepted is not guest.state.accepted:
@@ -158,6 +156,7 @@ class _Guest:
 
     def __post_init__(self) -> None:
         self._aligned = IdIndex(self.state.aligned_ids.array)
+        self.last_query_time = self.me.now()
 
     async def answer(self, request: PredictionRequest) -> PredictionAnswer:
         """Return the answer to a request, with the reason if it fails."""
@@ -241,12 +240,13 @@ class _Guest:
         if len(request.rows) != len(ids):
             raise DataError(f"the request has {len(ids)} ids, but {len(request.rows)} rows; give one row for each id")
 
-        # The request needs none of the table's rows, but only the way in which they are read.
+        # The request needs none of the table's rows, but only the way in which they are read. If an export has jumped,
+        # the request's values may have done so too, as with a new unit.
         try:
             table = await self._read_table()
             table_warning = ""
         except DataError as error:
-            if self.source.last_readable is None:
+            if self.source.last_readable is None or self.source.is_held:
                 raise
             table = self.source.last_readable
             table_warning = str(error)
@@ -314,6 +314,7 @@ class _Guest:
             QuorumNotReached: a host timed out or withdrew.
             DataError: a host cannot read its rows or holds its export, or the query exceeds its quota.
         """
+        self.last_query_time = self.me.now()
         for host, query in queries.items():
             await self.me.send(host, query)
 

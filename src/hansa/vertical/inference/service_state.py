@@ -15,6 +15,7 @@ import numpy as np
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.tensor import Array, Tensor
+from hansa.core.terms import RENEWED_SERVICE
 from hansa.errors import DataError
 from hansa.vertical.engine.aligned_rows import Alignment
 from hansa.vertical.inference.export_profile import ExportProfile
@@ -99,8 +100,9 @@ def is_checkpoint_due(earlier_round: int, round: int) -> bool:
 
 
 def get_accepted_export(me: Party) -> ExportProfile | None:
-    """Return the last export that the party has accepted, in any attempt at the run."""
-    return me.saved.accepted if isinstance(me.saved, ServiceState) else None
+    """Return the last export that the party has accepted, in any attempt at the run or in the service that it renews."""
+    state = me.saved or me.inputs.get(RENEWED_SERVICE)
+    return state.accepted if isinstance(state, ServiceState) else None
 
 
 def recover_state(me: Party) -> ServiceState | None:
@@ -115,6 +117,10 @@ async def start_state(me: Party, source: CurrentTable, settings: PSI, days: floa
 
     # The owner can accept an export only once the service runs, so a held one must not fail the start.
     table = await source.read_even_if_held()
+
+    # Without a period, only the aligned rows are ever served, so those that a cut export lacks would stay without a score.
+    if source.is_held and saved is not None and not days:
+        raise DataError(f"the new export of '{me.name}' is held; its owner should mend it, or submit a new service")
 
     # A new attempt uses fresh keys: an interrupted one may have used its own for queries after the last checkpoint.
     aligned = await table.rows.align(settings)

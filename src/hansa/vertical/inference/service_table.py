@@ -58,8 +58,8 @@ class CurrentTable:
     An export without a jump is accepted at once, and the next one is compared with it. So slow drift never adds up to a jump.
 
     Attributes:
-        accepted: the profile of the last accepted export, which the program keeps in its checkpoint. Without one, the first
-            readable export is accepted.
+        accepted: the profile of the last accepted export, which the program keeps in its checkpoint; None before the
+            first one.
         last_readable: the newest version that the program could read. It may be out of date, so nothing is predicted
             from its rows.
     """
@@ -83,6 +83,11 @@ class CurrentTable:
         self.accepted = accepted
         self.last_readable: Table | None = None
 
+    @property
+    def is_held(self) -> bool:
+        """Whether :attr:`last_readable` awaits the owner's acceptance."""
+        return self._held is not None
+
     async def read(self) -> Table:
         """Return the party's rows as its source has them now.
 
@@ -91,7 +96,7 @@ class CurrentTable:
             ExportHeldError: they await the owner's acceptance.
         """
         table = await self.read_even_if_held()
-        if self._held is not None:
+        if self.is_held:
             raise ExportHeldError(self._jumps)
         return table
 
@@ -147,7 +152,7 @@ class CurrentTable:
 
         version = "" if self._shard.data_version is None else self._shard.data_version.fingerprint
         export = Export(version, table.id_digests, table.index, table.rows.read_columns(), self._ends_mid_line)
-        self._jumps = "" if self.accepted is None else "; ".join(list_jumps(self.accepted, export))
+        self._jumps = "; ".join(list_jumps(self.accepted, export))
         if self._jumps:
             self._held = export
             log.warning("%s: the service holds the new export back: %s; see: hansa pending", self._me.name, self._jumps)
