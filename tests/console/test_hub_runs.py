@@ -12,6 +12,7 @@ import pytest
 
 pytest.importorskip("grpc")
 
+from hansa.artifacts.saved_run import SavedRun, read_run
 from hansa.console.hub_runs import HubRun, HubRuns
 from hansa.console.member_logins import MEMBERSHIP_TTL, MemberLogins
 from hansa.core.message import Message
@@ -45,7 +46,7 @@ def test_member_sees_only_authorized_runs(tmp_path: Path) -> None:
             fetched = [
                 item.fields["model"] for item in records(fed.folder / "hub" / "audit.log") if item.kind == "fetched"
             ]
-            assert fetched and not any(fetched)  # viewing a page does not fetch the model
+            assert fetched and not any(fetched)  # following a run does not fetch its model
             assert saved.records[-1].invited and saved.plan and saved.statement is not None
             listed = await asyncio.to_thread(HubRuns(lambda: operator).list_rows)
             assert [item.key for item in listed] == [name]
@@ -56,7 +57,7 @@ def test_member_sees_only_authorized_runs(tmp_path: Path) -> None:
             assert {*timed.answers} <= {*fed.names} and sum(timed.phases.values()) <= saved.records[-1].seconds + 0.1
             kinds = {item.kind for item in await asyncio.to_thread(HubRuns(lambda: operator).events, name)}
             assert {"status", "answer"} <= kinds
-            with await asyncio.to_thread(HubRuns(lambda: operator).model, name, "model.safetensors") as model:
+            with await asyncio.to_thread(HubRuns(lambda: operator).open_file, name, "model.safetensors") as model:
                 assert len(model.read()) > 100
             for wrong in (name, name[:6], "", "0" * 16):
                 with pytest.raises(ConfigError, match="no run"):
@@ -115,19 +116,19 @@ def test_node_polls_run_it_may_not_stream(tmp_path: Path, monkeypatch: pytest.Mo
     drive(scenario(), 120.0)
 
 
-def test_read_recovers_after_hub_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_recovers_after_hub_outage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A read fails while the hub is unreachable; later reads recover and see the final status."""
     status, offline = "running", True
 
-    def fetch(_: object, name: str, folder: Path, model: bool) -> None:
+    def fetch(_: object, name: str) -> SavedRun:
         if offline:
             raise Unreachable("no hub")
-        write(folder, CURVE, status={"status": status})
+        return read_run(write(tmp_path, CURVE, status={"status": status}))
 
     def watch(_: object, name: str, each: object, after: int, lost: Callable[[str], None]) -> None:
         lost("no hub")
 
-    monkeypatch.setattr("hansa.deployment.outputs.fetching.fetch", fetch)
+    monkeypatch.setattr("hansa.deployment.outputs.fetching.read_without_model", fetch)
     monkeypatch.setattr("hansa.deployment.client.watch", watch)
     run = HubRun(lambda: cast(Any, None), "00ff00ff00ff00ff")
     with pytest.raises(Unreachable):
@@ -142,13 +143,13 @@ def test_read_recovers_after_hub_outage(monkeypatch: pytest.MonkeyPatch) -> None
     assert run.read().status["status"] == "completed"
 
 
-def test_deleted_run_is_not_served_from_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deleted_run_is_not_served_from_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def find_run(*_: object) -> None:
         raise ConfigError("no run that you may see")
 
     monkeypatch.setattr(
-        "hansa.deployment.outputs.fetching.fetch",
-        lambda _, name, folder, model: write(folder, CURVE, status={"status": "completed"}),
+        "hansa.deployment.outputs.fetching.read_without_model",
+        lambda *_: read_run(write(tmp_path, CURVE, status={"status": "completed"})),
     )
     monkeypatch.setattr("hansa.deployment.client.find_run", find_run)
     run = HubRun(lambda: cast(Any, None), "00ff00ff00ff00ff")

@@ -14,10 +14,10 @@ import hansa as hs
 from hansa.deployment.guard.policy import Policy
 from hansa.deployment.identity import Credentials
 from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.outputs.download import download
 from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
-from hansa.remote.download import download
 from tests.deployment.federation import ANYTHING, DATA, Federation, federation, rename_parties
 
 

@@ -17,11 +17,11 @@ from hansa.deployment.machine.granting import _parse_binding
 from hansa.deployment.node import owner_socket
 from hansa.deployment.operations import load_process
 from hansa.deployment.outputs import own_comparison
+from hansa.deployment.outputs.download import download
 from hansa.deployment.wire import api, packets
 from hansa.deployment.worker import serve
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.remote import evaluation_plan
-from hansa.remote.download import download
 from tests.data.embedded_sites import PRIVACY, SECRET, SITES, install_backbones, list_leaks, make_plan, write_site
 from tests.deployment.approved_runs import POLICY
 from tests.deployment.federation import drive

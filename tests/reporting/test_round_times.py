@@ -41,7 +41,7 @@ def test_slowest_device_is_reported_as_straggler(tmp_path: Path) -> None:
     later = hs.simulate(plan, data, inputs={"model": first}, folder=tmp_path / "later", progress=False)
     assert later.history[1].pace.answers == {}  # an ideal network has no clock
     page = report(tmp_path / "later")
-    assert "the model of first" in page and 'href="model.safetensors"' in page and saved.status["digest"] in page
+    assert "the model of first" in page and "model.safetensors, last round" in page and saved.status["digest"] in page
 
 
 def test_secret_sampling_records_no_party_latencies() -> None:

@@ -25,8 +25,8 @@ from hansa.reporting.compare import SETTINGS_HEADING, compare_runs
 from hansa.reporting.details import find_full_scale
 
 
-def render_comparison(header: str, runs: Sequence[SavedRun]) -> str:
-    """Render the comparison page: overlaid curves and the tables of ``hansa compare``."""
+def render_comparison(header: str, runs: Sequence[SavedRun], omissions: Sequence[str] = ()) -> str:
+    """Render overlaid curves and the tables of ``hansa compare``; ``omissions`` say why selected runs are missing."""
     names = _name_runs(runs)
     plotted = runs[: svg_charts.STYLES]  # as many as there are distinct line styles
     in_view, folded = _draw_charts(plotted, names)
@@ -38,6 +38,7 @@ def render_comparison(header: str, runs: Sequence[SavedRun]) -> str:
         runs=[
             (name, make_run_url(run.folder.name), facts.get_status(run)) for run, name in zip(runs, names, strict=True)
         ],
+        omissions=omissions,
         tones=facts.STATUS_CLASSES,
         n_plotted=len(plotted),
         in_view=[captioned(chart) for chart in in_view],
@@ -49,11 +50,12 @@ def render_comparison(header: str, runs: Sequence[SavedRun]) -> str:
 
 
 def _name_runs(runs: Sequence[SavedRun]) -> list[str]:
-    """Return each run's name, followed by the start of its folder's name if another run has the same."""
+    """Return each run's name, followed by the start of its ID if another run has the same."""
     titles = [display_name(run) for run in runs]
     names = []
     for run, title in zip(runs, titles, strict=True):
-        names.append(f"{title} {run.folder.name[:8]}" if titles.count(title) > 1 else title)
+        needs_id = titles.count(title) > 1 and title != run.folder.name
+        names.append(f"{title} {run.folder.name[:8]}" if needs_id else title)
     return names
 
 

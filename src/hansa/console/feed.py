@@ -13,7 +13,9 @@ from __future__ import annotations
 
 import math
 import secrets
+import threading
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, BinaryIO, Final, NamedTuple, Protocol, final
@@ -29,10 +31,15 @@ from hansa.errors import ConfigError
 from hansa.reporting import report
 from hansa.reporting.details import DETAILS, baseline_levels, curve_groups, find_full_scale
 
+REPORT: Final = "report.html"
+ARCHIVE: Final = "files.zip"
+"""The name under which a browser downloads all files of a hub's run."""
 MAX_POINTS: Final = 2000
 """Maximum number of rounds in the initial, downsampled curves."""
 _MAX_CACHED_DELTAS: Final = 64
 """Maximum number of cursors whose deltas are cached."""
+
+type _AddResults = Callable[[SavedRun], AbstractContextManager[SavedRun]]
 
 
 class RunReader(Protocol):
@@ -99,11 +106,19 @@ class Source(Protocol):
         """
         ...
 
-    def model(self, name: str, file: str) -> BinaryIO:
-        """Return a model of a run, open for reading.
+    def open_file(self, name: str, file: str) -> BinaryIO:
+        """Return a run's model, its :data:`REPORT` or a hub's :data:`ARCHIVE`, open for reading.
 
         Raises:
             HansaError: there is none, or it is not shown here.
+        """
+        ...
+
+    def add_results(self, run: SavedRun) -> AbstractContextManager[SavedRun]:
+        """Return a context in which a run's folder has the results that its page shows, such as a model's columns.
+
+        Raises:
+            HansaError: they cannot be fetched.
         """
         ...
 
@@ -175,10 +190,13 @@ class Feed:
     Args:
         reader: the run's reader.
         now: a monotonic clock, in seconds.
+        add_results: as :meth:`Source.add_results`.
     """
 
-    def __init__(self, reader: RunReader, now: Callable[[], float]) -> None:
+    def __init__(self, reader: RunReader, now: Callable[[], float], add_results: _AddResults = nullcontext) -> None:
         self._reader = reader
+        self._reading = threading.Lock()
+        self._add_results = add_results
         self._previous: Snapshot | None = None
         self._passes = 0  # The reader's count of restarts when it read the previous snapshot.
         self._page = CachedValue(self._read_snapshot, now)
@@ -197,6 +215,11 @@ class Feed:
         """
         return self._page.get()
 
+    def read(self) -> SavedRun:
+        """Return the run as it is now, without rendering its page or fetching its results. Raises as :meth:`refresh` does."""
+        with self._reading:
+            return self._reader.read()
+
     def detail(self, name: str) -> str:
         """Return the HTML of a collapsible section.
 
@@ -209,12 +232,14 @@ class Feed:
 
     def _read_snapshot(self) -> Snapshot:
         """Read the run, and build its snapshot on the previous one, unless the rounds have restarted since."""
-        run = self._reader.read()
-        has_restarted = self._reader.passes != self._passes
-        self._passes = self._reader.passes
+        with self._reading:
+            run = self._reader.read()
+            passes = self._reader.passes
 
-        snapshot = _build_snapshot(run, None if has_restarted else self._previous)
+        previous = self._previous if passes == self._passes else None
+        snapshot = _build_snapshot(run, previous, self._add_results)
         self._previous = snapshot
+        self._passes = passes
         return snapshot
 
     def _render_detail(self, name: str) -> str:
@@ -263,7 +288,7 @@ def _encode_delta(snapshot: Snapshot, cursor: Cursor) -> bytes:
     return b"".join(events)
 
 
-def _build_snapshot(run: SavedRun, previous: Snapshot | None) -> Snapshot:
+def _build_snapshot(run: SavedRun, previous: Snapshot | None, add_results: _AddResults) -> Snapshot:
     """Build the next snapshot, giving a new change number to each section whose HTML differs."""
     if previous is None:
         previous = Snapshot(run, {}, Cursor(secrets.token_hex(4)))
@@ -273,8 +298,11 @@ def _build_snapshot(run: SavedRun, previous: Snapshot | None) -> Snapshot:
     cursor = Cursor(previous.cursor.feed, previous.cursor.change + 1, len(run.records))
     url = f"{make_run_url(run.folder.name)}/"
 
+    with add_results(run) as whole_run:
+        rendered = report.render_sections(whole_run, url)
+
     sections = dict(previous.sections)
-    for name, html in report.render_sections(run, url).items():
+    for name, html in rendered.items():
         if name not in sections or sections[name].html != html:
             sections[name] = Section(cursor.change, html)
 

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import io
 import os
 import threading
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, final
 
-from hansa.artifacts.saved_run import IncrementalReader, SavedRun, read_tail
-from hansa.console.feed import RunEvent
+from hansa.artifacts.saved_run import IncrementalReader, SavedRun
+from hansa.console.feed import REPORT, RunEvent
 from hansa.console.run_rows import RunRow, make_row
 from hansa.errors import ConfigError
 from hansa.monitoring.run_folder import holds_run
 from hansa.reporting.facts import get_status
+from hansa.reporting.report import render_report
 
 
 class _CachedRow(NamedTuple):
@@ -78,16 +80,6 @@ class Folders:
 
         return sorted(candidates, reverse=True)
 
-    def newest(self, first: int, most: int, words: str = "") -> tuple[list[SavedRun], int]:
-        """Return a page of runs with their last rounds, most recently updated first, and the number of older runs.
-
-        ``words`` is matched against the directory name. A corrupt run is listed with the error as its cause.
-        """
-        names = [name for _, name in self._scan() if words.lower() in name.lower()]
-        page = [_read_summary(self._folder / name) for name in names[first : first + most]]
-        n_older = max(0, len(names) - first - most)
-        return page, n_older
-
     def open(self, name: str) -> IncrementalReader:
         """Open a run by its directory name, rejecting path traversal.
 
@@ -122,16 +114,22 @@ class Folders:
         events.append(RunEvent(time=None, kind="status", party="", round=None, text=ending))
         return events
 
-    def model(self, name: str, file: str) -> BinaryIO:
-        """Return a model of a run, open for reading.
+    def open_file(self, name: str, file: str) -> BinaryIO:
+        """Return a run's model or its current report, open for reading.
 
         Raises:
-            ConfigError: it has none of this name.
+            ConfigError: it has no such file.
         """
         run = self.open(name).read()
+        if file == REPORT:
+            return io.BytesIO(render_report(run).encode())
         if file not in run.models:
             raise ConfigError(f"the run has no file {file[:80]!r}")
         return (run.folder / file).open("rb")
+
+    def add_results(self, run: SavedRun) -> AbstractContextManager[SavedRun]:
+        """Return the run, whose folder has its results already."""
+        return nullcontext(run)
 
 
 def _read_row(reader: IncrementalReader, name: str, modified: float) -> RunRow:
@@ -149,19 +147,3 @@ def _stamp(path: str) -> tuple[int, int, int] | None:
     except OSError:
         return None
     return status.st_mtime_ns, status.st_size, status.st_ino
-
-
-def _read_summary(folder: Path) -> SavedRun:
-    """Return a run with its last rounds, or a stand-in with the error if it cannot be read."""
-    try:
-        return read_tail(folder)
-    except ConfigError as error:
-        return SavedRun(
-            folder=folder,
-            plan="",
-            status={"status": "damaged", "cause": str(error)},
-            records=[],
-            traffic={},
-            environment={},
-            unread=0,
-        )

@@ -1,13 +1,19 @@
 """A run source backed by a hub, accessed with the member's own certificate.
 
+A run's files and its report are those of ``hansa fetch``, because they come from the same functions.
+
 *Guarantee*: the hub authorizes every request, so the console shows a member only what the hub would.
 """
 
 from __future__ import annotations
 
+import logging
+import os
+import shutil
 import tempfile
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from time import monotonic, sleep
@@ -16,17 +22,24 @@ from typing import BinaryIO, Final, final
 from hansa.artifacts import model_file
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun, read_run
-from hansa.console.feed import RunEvent
+from hansa.console.feed import ARCHIVE, RunEvent
 from hansa.console.run_rows import RunRow
 from hansa.console.runs.hub_rows import HubRows
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.outputs import fetching
+from hansa.deployment.outputs.download import download
+from hansa.deployment.outputs.locations import locate_results
+from hansa.deployment.outputs.own_comparison import add_finished_comparison
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire.api import Event, RunView
 from hansa.deployment.wire.timeline import Timeline
-from hansa.deployment.wire.waiting import describe_wait
-from hansa.errors import ConfigError, HansaError, NotAuthorized
+from hansa.deployment.wire.waiting import describe_holds, describe_state
+from hansa.errors import ConfigError, HansaError, NotAuthorized, StoreError
+from hansa.reporting import facts
+from hansa.reporting.importance import is_interpretable
+
+_log: Final = logging.getLogger(__name__)
 
 _RUN_ID_LENGTH: Final = 16
 """Length of a run ID."""
@@ -62,9 +75,7 @@ class HubRuns:
         Raises:
             HansaError: the member may see none of this name, or the hub cannot be reached.
         """
-        if len(name) != _RUN_ID_LENGTH:
-            raise ConfigError(f"no run is named {name[:80]!r}")
-        return HubRun(self._credentials, name, client.find_run(self._credentials(), name))
+        return HubRun(self._credentials, name, self._find(name))
 
     def events(self, name: str) -> list[RunEvent]:
         """Return the events that the hub shows this member.
@@ -84,19 +95,81 @@ class HubRuns:
         client.watch(self._credentials(), name, add, follow=False)
         return events
 
-    def model(self, name: str, file: str) -> BinaryIO:
-        """Return a model of a run, open for reading; the hub records who takes it.
+    def open_file(self, name: str, file: str) -> BinaryIO:
+        """Fetch a run, and return one of its files or the archive of all. The hub records who takes a model.
 
         Raises:
             HansaError: the hub refuses, has no such file, or cannot be reached.
         """
-        if not self._may_download_models:
+        is_model = file.endswith(".safetensors")
+        if is_model and not self._may_download_models:
             raise NotAuthorized("only the node's owner may download models")
-        with tempfile.TemporaryDirectory() as tmp_dir:
-            files = {path.name: path for path in fetching.fetch(self._credentials(), name, Path(tmp_dir, "run"))}
-            if file not in files or not file.endswith(".safetensors"):
-                raise ConfigError("the hub has no such model, or you are not authorized to fetch it")
-            return files[file].open("rb")  # an open file outlives its deletion
+
+        view = self._find(name)
+        with_results = is_model or self._may_have_results(view)
+        with self._fetch(view.run, with_results=with_results, exports=file == ARCHIVE) as folder:
+            credentials = self._credentials()
+            if with_results and not is_model and credentials.identity.kind == "node":
+                add_finished_comparison(credentials.home, view.run, folder)
+
+            if file == ARCHIVE:
+                path = Path(shutil.make_archive(str(folder), "zip", folder))
+            elif file in os.listdir(folder) and (folder / file).is_file():
+                path = folder / file
+            else:
+                raise ConfigError("the run has no such file, or you are not authorized to fetch it")
+            return path.open("rb")  # an open file outlives its deletion
+
+    @contextmanager
+    def add_results(self, run: SavedRun) -> Iterator[SavedRun]:
+        """Yield a run with the results that its page shows, and delete their files afterwards.
+
+        A neural network may be large, and the page shows nothing of it. It therefore stays at the hub, and is listed with
+        the size 0.
+
+        Raises:
+            HansaError: the hub refuses, or cannot be reached.
+        """
+        name = run.folder.name
+        has_ended = run.status.get("status") in TERMINAL and facts.has_started(run)
+        if not has_ended or not self._may_have_results(self._find(name)):
+            yield run
+            return
+
+        credentials = self._credentials()
+        has_own_part = credentials.identity.kind == "node" and facts.get_kind(run).layout == "vertical"
+        if is_interpretable(run) or has_own_part:
+            with ExitStack() as stack:
+                try:
+                    run = read_run(stack.enter_context(self._fetch(name, with_results=True, exports=False)))
+                except (ConfigError, StoreError) as error:  # The rest of the page needs none of this machine's results.
+                    _log.warning("the page of run %s lacks its results: %s", name, error)
+                yield run
+        elif run.number("parameters") and any(result.fetchable for result in locate_results(credentials, name)):
+            yield replace(run, models={model_file.FILE: 0})
+        else:
+            yield run
+
+    def _find(self, name: str) -> RunView:
+        if len(name) != _RUN_ID_LENGTH:
+            raise ConfigError(f"no run is named {name[:80]!r}")
+        return client.find_run(self._credentials(), name)
+
+    def _may_have_results(self, view: RunView) -> bool:
+        """Return whether a run has ended, no owner holds its result back, and this user may download models."""
+        return self._may_download_models and view.status in TERMINAL and not describe_holds(view.holds)
+
+    @contextmanager
+    def _fetch(self, run: str, *, with_results: bool, exports: bool) -> Iterator[Path]:
+        """Yield a temporary folder with a run's files; ``exports`` is as for :func:`download`."""
+        credentials = self._credentials()
+        with tempfile.TemporaryDirectory(prefix="hansa-") as scratch:
+            folder = Path(scratch, run)
+            if with_results:
+                download(credentials.home, credentials, run, folder, _log.warning, exports=exports)
+            else:
+                fetching.fetch(credentials, run, folder, model=False)
+            yield folder
 
 
 @final
@@ -173,14 +246,9 @@ class HubRun:
         self._view = view
 
     def _fetch(self) -> SavedRun:
-        """Fetch the run's files. The model stays at the hub, and is listed with the size 0 if there should be one."""
-        with tempfile.TemporaryDirectory() as tmp_dir:
-            folder = Path(tmp_dir, self._run)
-            fetching.fetch(self._credentials(), self._run, folder, model=False)
-            saved = read_run(folder)
-
-        has_model = saved.status.get("status") in TERMINAL and saved.number("parameters")
-        return replace(saved, models={model_file.FILE: 0} if has_model else {})
+        """Fetch the run without its results. The console takes a run's ID from the name of its folder."""
+        saved = fetching.read_without_model(self._credentials(), self._run)
+        return replace(saved, folder=saved.folder / self._run)
 
     def _has_ended(self) -> bool:
         return self._saved is not None and self._saved.status.get("status") in TERMINAL
@@ -212,5 +280,5 @@ class HubRun:
 
 
 def _list_answers(view: RunView) -> tuple[str, list[tuple[str, str]]]:
-    """Return what the run waits for, and each invited party's answer."""
-    return describe_wait(view), [(participant.party, participant.answer) for participant in view.participants]
+    """Return the run's state, and each invited party's answer."""
+    return describe_state(view), [(participant.party, participant.answer) for participant in view.participants]

@@ -47,7 +47,9 @@ class MemberView:
             self.federation = identity.federation
             self.owner = Principal(name=identity.name, role=identity.kind, method="link")
 
-        self._feeds = lru_cache(_FEED_CACHE_SIZE)(lambda name: Feed(source.open(name), time.monotonic))
+        self._feeds = lru_cache(_FEED_CACHE_SIZE)(
+            lambda name: Feed(source.open(name), time.monotonic, source.add_results)
+        )
         self._feeds_lock = threading.Lock()
         self._list = CachedValue(source.list_rows, time.monotonic)
 

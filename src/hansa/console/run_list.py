@@ -11,7 +11,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 from urllib.parse import urlencode
@@ -20,7 +19,7 @@ from markupsafe import Markup
 
 from hansa.artifacts.assessment_text import NOT_COMPARABLE
 from hansa.artifacts.metric_text import format_metric
-from hansa.console.run_rows import RunRow
+from hansa.console.run_rows import RunRow, format_time
 from hansa.console.runs.selection import (
     FACETS,
     FIELDS,
@@ -46,7 +45,9 @@ _ALWAYS_SHOWN: Final = ("name", "status")
 _NUMERIC: Final = frozenset({"round", "seconds", "epsilon"})
 
 
-def render_run_list(top: str, rows: Sequence[RunRow], selection: Selection, page: int, size: int) -> str:
+def render_run_list(
+    top: str, rows: Sequence[RunRow], selection: Selection, page: int, size: int, deleted: Sequence[str] = ()
+) -> str:
     """Render one page of the table.
 
     Args:
@@ -54,6 +55,7 @@ def render_run_list(top: str, rows: Sequence[RunRow], selection: Selection, page
         rows: all runs.
         selection: the filters, order and columns.
         page, size: the page number, starting at 1, and the number of rows on a page.
+        deleted: the runs that the browser must no longer select.
     """
     notice = ""
     try:
@@ -74,6 +76,7 @@ def render_run_list(top: str, rows: Sequence[RunRow], selection: Selection, page
         "console/run/list.html",
         top=top,
         notice=notice,
+        deleted=deleted,
         caveat=NOT_COMPARABLE if _has_scores_of_several_runs(matches) else "",
         filters=_render_filters(rows, matches, varying, columns, selection) if rows else "",
         n_runs=len(rows),
@@ -226,7 +229,7 @@ def _format_cell(row: RunRow, key: str) -> tuple[str, str]:
     if key == "seconds":
         return duration(value), ""
     if key == "began":
-        return _format_time(value)
+        return format_time(value)
 
     return shorten(str(value), 32), str(value)[:500]
 
@@ -242,11 +245,3 @@ def _format_metric(row: RunRow, name: str) -> tuple[str, str]:
     final = "not finite" if value is None else format_metric(strip_split(name), value, row.declared)
     best = format_metric(strip_split(name), row.best[name], row.declared) if name in row.best else ""
     return final, "" if best == final else best
-
-
-def _format_time(seconds: float) -> tuple[str, str]:
-    try:
-        moment = datetime.fromtimestamp(seconds, UTC)
-    except ValueError, OverflowError, OSError:
-        return "", ""
-    return f"{moment:%Y-%m-%d}", f"{moment:%H:%M} UTC"

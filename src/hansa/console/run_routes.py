@@ -9,7 +9,7 @@
 ``GET /runs/NAME/report``      the report as a single downloadable file
 ``GET /runs/NAME/log``         its events, filtered
 ``GET /runs/NAME/answer.csv``  an analysis's answer
-``GET /runs/NAME/FILE``        a model
+``GET /runs/NAME/FILE``        a model, or the archive of a hub's run
 ``GET /compare?run=A&run=B``   a comparison
 =============================  ===========================================================
 """
@@ -20,20 +20,21 @@ from collections.abc import AsyncIterator, Iterator
 from typing import BinaryIO, Final
 
 from anyio import sleep, to_thread
-from starlette.responses import HTMLResponse, JSONResponse, Response, StreamingResponse
+from starlette.responses import JSONResponse, Response, StreamingResponse
 
 from hansa.artifacts.result_table import get_answer
 from hansa.artifacts.saved_run import SavedRun
 from hansa.console import comparison, run_list, run_log
 from hansa.console.cached_value import PERIOD
-from hansa.console.feed import Cursor, curves
+from hansa.console.feed import REPORT, Cursor, curves
 from hansa.console.operations.run_controls import render_run_controls
 from hansa.console.routing import PAGE_SIZE, Context, Route
 from hansa.console.runs import run_page
 from hansa.console.runs.own_comparison import render_own_comparison
 from hansa.console.runs.selection import FACETS, Selection
-from hansa.errors import HansaError
-from hansa.reporting import answer_files, answers, report
+from hansa.console.runs.unaccepted_run import show_unaccepted_run
+from hansa.errors import ConfigError, HansaError, NotAuthorized
+from hansa.reporting import answer_files, answers
 
 _KEEPALIVE_INTERVAL: Final = 10.0
 """Seconds between keep-alive comments on an idle event stream, which detect dead connections."""
@@ -52,17 +53,33 @@ def _list_runs(context: Context) -> str:
         columns=tuple(context.request.query_params.getlist("column")),
     )
     rows = context.view.list_rows()
-    return run_list.render_run_list(context.top, rows, selection, context.page_number, PAGE_SIZE)
+
+    # The browser keeps the runs that are selected for a comparison, and asks which of them no longer exist.
+    deleted = set(context.request.query_params.getlist("selected")) - {row.key for row in rows}
+    return run_list.render_run_list(context.top, rows, selection, context.page_number, PAGE_SIZE, sorted(deleted))
 
 
 def _show_run(context: Context) -> str:
-    snapshot = context.view.feed(context.path["name"]).refresh()
+    name = context.path["name"]
+    is_at_hub = bool(context.view.federation)
+    is_node = is_at_hub and context.view.member.kind == "node"
+    try:
+        snapshot = context.view.feed(name).refresh()
+    except NotAuthorized:
+        if not is_node:
+            raise
+        return show_unaccepted_run(context, name)
+
     run = snapshot.run
     owner = str(run.table("settings").get("owner") or "")
-    controls = render_run_controls(context, run.folder.name, str(run.status.get("status")), owner)
-    warnings = context.view.list_data_warnings(run.folder.name)
     return run_page.render_run(
-        context.top, snapshot, controls, warnings=warnings, own=render_own_comparison(context, run)
+        context.top,
+        snapshot,
+        render_run_controls(context, name, str(run.status.get("status")), owner),
+        warnings=context.view.list_data_warnings(name),
+        own=render_own_comparison(context, run),
+        has_archive=is_at_hub,
+        has_events=not is_node,  # a hub shows a node no events
     )
 
 
@@ -107,24 +124,17 @@ async def _stream_events(context: Context) -> Response:
 
 def _read_run(context: Context, name: str) -> SavedRun:
     """Return a run's current state, from the feed that all its viewers share."""
-    return context.view.feed(name).refresh().run
+    return context.view.feed(name).read()
 
 
 def _get_curves(context: Context) -> Response:
-    return JSONResponse(curves(_read_run(context, context.path["name"])))
+    return JSONResponse(curves(context.view.feed(context.path["name"]).refresh().run))
 
 
 def _show_detail(context: Context) -> str:
     name = context.path["name"]
     part = context.path["part"]
     return run_page.render_detail(context.top, name, part, context.view.feed(name).detail(part))
-
-
-def _download_report(context: Context) -> Response:
-    run = _read_run(context, context.path["name"])
-    return HTMLResponse(
-        report.render_report(run), headers={"content-disposition": 'attachment; filename="report.html"'}
-    )
 
 
 def _show_log(context: Context) -> str:
@@ -149,11 +159,18 @@ def _download_answer_files(context: Context) -> Response:
     return Response(archive, headers=headers, media_type="application/zip")
 
 
-def _download_model(context: Context) -> Response:
-    file = context.path["file"]
-    model = context.view.source.model(context.path["name"], file)
+def _download_report(context: Context) -> Response:
+    return _send_file(context, REPORT)
+
+
+def _download_file(context: Context) -> Response:
+    return _send_file(context, context.path["file"])
+
+
+def _send_file(context: Context, file: str) -> Response:
+    content = context.view.source.open_file(context.path["name"], file)
     headers = {"content-disposition": f'attachment; filename="{file}"', "content-encoding": "identity"}
-    return StreamingResponse(_iter_chunks(model), headers=headers, media_type="application/octet-stream")
+    return StreamingResponse(_iter_chunks(content), headers=headers, media_type="application/octet-stream")
 
 
 def _compare(context: Context) -> str | Response:
@@ -162,7 +179,18 @@ def _compare(context: Context) -> str | Response:
         return context.error("no runs to compare: select some in the list", 400)
     if len(names) > PAGE_SIZE:
         return context.error(f"at most {PAGE_SIZE} runs can be compared, but {len(names)} are selected", 400)
-    return comparison.render_comparison(context.top, [_read_run(context, name) for name in names])
+
+    runs = []
+    omissions = []
+    for name in names:
+        try:
+            runs.append(_read_run(context, name))
+        except (ConfigError, NotAuthorized) as error:  # it was deleted or is damaged, or this node has not accepted it
+            omissions.append(f"{name[:80]} is left out: {error}")
+
+    if not runs:
+        return context.error("; ".join(omissions), 404)
+    return comparison.render_comparison(context.top, runs, omissions)
 
 
 def _iter_chunks(file: BinaryIO) -> Iterator[bytes]:
@@ -181,6 +209,6 @@ ROUTES: Final = (
     Route("/runs/{name}/log", _show_log),
     Route(f"/runs/{{name}}/{answers.CSV}", _download_answer),
     Route(f"/runs/{{name}}/{answer_files.ARCHIVE}", _download_answer_files),
-    Route("/runs/{name}/{file}", _download_model),
+    Route("/runs/{name}/{file}", _download_file),
     Route("/compare", _compare),
 )

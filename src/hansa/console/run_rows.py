@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Any, final
 
 from hansa.artifacts import metric_series
@@ -67,8 +68,17 @@ class RunRow:
 
 
 def display_name(run: SavedRun) -> str:
-    """Return a run's display name: the plan's name if a hub assigned the run an ID, else the folder's name."""
-    return run.name if "run" in run.table("settings") else run.folder.name
+    """Return a run's display name: its folder's name, or the plan's if the folder is named after the run's ID."""
+    return run.name if run.table("settings").get("run") == run.folder.name else run.folder.name
+
+
+def format_time(seconds: float) -> tuple[str, str]:
+    """Return the day and the time of day of a POSIX timestamp; empty if it is out of range."""
+    try:
+        moment = datetime.fromtimestamp(seconds, UTC)
+    except ValueError, OverflowError, OSError:
+        return "", ""
+    return f"{moment:%Y-%m-%d}", f"{moment:%H:%M} UTC"
 
 
 def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -106,7 +116,7 @@ def make_row(run: SavedRun, modified: float) -> RunRow:
         key=run.folder.name,
         name=display_name(run),
         status=summary.status,
-        note=str(run.status.get("cause") or run.table("deployment").get("waiting") or ""),
+        note=facts.get_state(run),
         began=run.number("began") or modified,
         owner=str(run.table("settings").get("owner") or ""),
         round=summary.rounds if run.records else None,

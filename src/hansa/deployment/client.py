@@ -274,10 +274,10 @@ def list_runs(credentials: Credentials, most: int | None = None) -> tuple[list[a
                 views += answer.runs
 
                 has_enough = most is not None and len(views) >= most
-                if has_enough or not answer.more or not answer.runs:
+                if has_enough or not answer.runs or not isinstance(answer.cursor, api.Before):
                     await renew_if_due(credentials, hub)
                     return views, answer.more
-                cursor = api.Before(views[-1].created, views[-1].run)
+                cursor = answer.cursor
 
     return run_blocking(fetch_pages())
 

@@ -20,6 +20,7 @@ from hansa.deployment import client
 from hansa.deployment.catalogue.listing import render_table
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.outputs import joint_prediction
+from hansa.deployment.outputs.download import download
 from hansa.deployment.outputs.locations import describe_remainder, locate_results
 from hansa.deployment.transport.shared_connection import share_connection
 from hansa.deployment.wire import api
@@ -31,7 +32,6 @@ from hansa.monitoring.run_folder import numbered
 from hansa.monitoring.shown_rounds import omit_misleading_accuracy
 from hansa.plan import Plan
 from hansa.remote.coordinator import runs as coordinated_runs
-from hansa.remote.download import download
 from hansa.remote.plan_source import list_names
 from hansa.remote.run import RemoteRun, build_error
 from hansa.remote.tracking import ENDINGS, TrackerFeed

@@ -28,6 +28,7 @@ from hansa.core.platforms import make_private_folder
 from hansa.core.plurals import format_count
 from hansa.core.services import Service
 from hansa.data.signature.signature import Signature
+from hansa.deployment.outputs.download import Download
 from hansa.deployment.wire.api import RunView
 from hansa.errors import ConfigError, RunError
 from hansa.monitoring.display import render_summary
@@ -37,7 +38,6 @@ from hansa.presentation.answer_html import render_for_notebook
 from hansa.presentation.html_blocks import preformatted
 from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.statement import Statement
-from hansa.remote.download import Download
 from hansa.remote.simulation_only import RunWithoutPartyRecords
 from hansa.reporting import quality
 from hansa.reporting.answer_files import write_answer_files

@@ -11,13 +11,13 @@ from hansa.config.plan_files import content_of
 from hansa.data.forms import check_options
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.outputs.download import download
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.deployment.wire.fleet_releases import FindServed, FleetModels
 from hansa.errors import ConfigError, NotAuthorized, PlanError, join_names
 from hansa.plan.fleet_services import LIST_SUBMISSION_NOTES
 from hansa.remote.coordinator import runs as coordinated_runs
-from hansa.remote.download import download
 from hansa.remote.plan_check import check_plan
 from hansa.remote.plan_source import Notify, PlanSource, pack
 from hansa.remote.roster import fix_roster

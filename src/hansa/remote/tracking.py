@@ -15,10 +15,10 @@ from hansa.core.patterns.progress import decode_progress
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.outputs import fetching
+from hansa.deployment.outputs.download import to_folder_name
 from hansa.deployment.wire.api import Event, RunView
 from hansa.errors import ConfigError
 from hansa.monitoring.by_name import create_tracker, require_known
-from hansa.remote.download import to_folder_name
 
 ENDINGS: Final[dict[str, Status]] = {"completed": "completed", "stopped": "stopped", "failed": "failed"}
 """The statuses of a run that has ended."""

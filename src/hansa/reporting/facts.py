@@ -165,6 +165,12 @@ def get_status(run: SavedRun) -> str:
     return "waiting" if status == "joining" else status
 
 
+def get_state(run: SavedRun) -> str:
+    """Return what follows the run's status: why it ended, or what it waits for. A hub words that as for ``hansa runs``."""
+    deployment = run.table("deployment")
+    return str(deployment.get("state") or run.status.get("cause") or deployment.get("waiting") or "")
+
+
 def has_started(run: SavedRun) -> bool | None:
     """Return whether any program of the run was started; None if its folder does not say."""
     if run.virtual or run.records or run.traffic or get_status(run) == "completed":
@@ -178,8 +184,8 @@ def count_rounds(run: SavedRun) -> int:
     return max((record.round for record in run.records), default=0)
 
 
-def get_placement(run: SavedRun, key: Literal["hosts", "roles", "datasets"]) -> dict[str, str]:
-    """Return the machine, role or dataset name of each party of a networked run."""
+def get_placement(run: SavedRun, key: Literal["hosts", "roles", "datasets", "answers"]) -> dict[str, str]:
+    """Return each party's machine, role or dataset in a networked run, or its answer if that is still of interest."""
     return {str(party): str(value) for party, value in get_table(run.table("deployment"), key).items()}
 
 

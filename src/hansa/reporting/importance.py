@@ -36,17 +36,25 @@ _EFFECT: Final = (
 )
 
 
+def is_interpretable(run: SavedRun) -> bool:
+    """Return whether the run's learner is one from whose model the report computes the columns' importance or effects."""
+    return _get_learner_name(run) in (*_TREES, *_LINEAR)
+
+
+def _get_learner_name(run: SavedRun) -> object:
+    return facts.get_table(facts.read_settings(run), "learner").get("name")
+
+
 def render_importance(run: SavedRun) -> Markup:
     """Render the most important columns; empty unless the folder has trees or a standardized linear model, and
     their feature schema.
 
     A hub's folder has no such schema. That matters, because members who may not fetch the model can read its report.
     """
-    learner = facts.get_table(facts.read_settings(run), "learner").get("name")
-    if learner not in (*_TREES, *_LINEAR):
+    if not is_interpretable(run):
         return EMPTY
 
-    measure, method = (measure_gains, _GAIN) if learner in _TREES else (measure_effects, _EFFECT)
+    measure, method = (measure_gains, _GAIN) if _get_learner_name(run) in _TREES else (measure_effects, _EFFECT)
     try:
         recipe = read_schema(run.folder).get("recipe", {})
 

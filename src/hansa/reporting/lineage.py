@@ -76,11 +76,11 @@ def describe_signature(signature: Signature, bends: Sequence[int] = ()) -> dict[
 
 
 def render_models(run: SavedRun, at: str = "") -> Markup:
-    """Render links to the run's model files and their lineage; empty if there is neither.
+    """Render the run's model files and their lineage; empty if there is neither.
 
     Args:
         run: the run.
-        at: the run folder's URL, with a trailing slash; empty for a page stored in that folder.
+        at: the run folder's URL, with a trailing slash; empty for a static page, which has no links.
     """
     files = {}
     for name, description in _FILES.items():

@@ -126,6 +126,7 @@ def _render_placement(run: SavedRun, members: dict[str, str], contributors: list
     hosts = facts.get_placement(run, "hosts")
     roles = facts.get_placement(run, "roles")
     datasets = facts.get_placement(run, "datasets")
+    answers = facts.get_placement(run, "answers")
     status = facts.get_status(run)
     is_under_way = facts.has_started(run) and status != "waiting"
 
@@ -134,6 +135,8 @@ def _render_placement(run: SavedRun, members: dict[str, str], contributors: list
             return ""
         if status == "queued":
             return "not asked yet"
+        if party in answers:
+            return answers[party]
 
         absence_reason = members[party]
         if absence_reason:

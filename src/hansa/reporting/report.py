@@ -239,15 +239,14 @@ def _render_header(run: SavedRun, live: bool) -> Markup:
 
 def _describe_status(run: SavedRun, status: str, done: int, in_progress: bool) -> tuple[str, str]:
     """Return how far the run has come, and why it ended or what it waits for."""
-    waiting = str(run.table("deployment").get("waiting") or "")
+    cause = facts.get_state(run)
     if status in ("queued", "waiting"):
-        return waiting or status, ""
+        return cause or status, ""
 
-    cause = str(run.status.get("cause") or "")
     # A simulation that was killed could not record it, so its folder looks like that of a running one.
     may_be_killed = run.virtual and status in ("running", "unknown") and not in_progress
-    if not cause:
-        cause = _NO_END_RECORDED if may_be_killed else waiting
+    if may_be_killed and not cause:
+        cause = _NO_END_RECORDED
     return _describe_progress(run, status, done), cause
 
 

@@ -27,11 +27,11 @@ from hansa.deployment.machine.settings import HubSettings, NodeLimits
 from hansa.deployment.node import owner_socket, witness
 from hansa.deployment.operations import doctor
 from hansa.deployment.operations.backup_record import mark_backup
+from hansa.deployment.outputs.download import download
 from hansa.deployment.wire import api
 from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import ConfigError, HansaError
-from hansa.remote.download import download
 from tests.cli.submission import load_submission
 from tests.config.project_files import write
 from tests.deployment.federation import ANYTHING, DATA, TWO, Federation, drive, federation

@@ -34,7 +34,7 @@ async def list_all_pages(caller: Any, **fields: Any) -> list[str]:
         if not answer.more:
             return runs
         assert answer.runs, "empty page although more runs remain"
-        before = api.Before(answer.runs[-1].created, answer.runs[-1].run)
+        before = answer.cursor
 
 
 @pytest.mark.slow
@@ -51,6 +51,19 @@ def test_listing_larger_than_a_packet_is_paginated(tmp_path: Path, monkeypatch: 
             assert 0 < len(first.runs) < 40 and len(first.runs) + first.more == 40
             assert await list_all_pages(fed.caller, most=1000) == runs[::-1]
             assert await list_all_pages(fed.caller, most=15) == runs[::-1]
+
+    drive(scenario())
+
+
+def test_resumed_run_comes_first_and_keeps_its_time_of_submission(tmp_path):
+    async def scenario():
+        async with federation(tmp_path, start=[]) as fed:
+            oldest, *others = [add_run(fed, number) for number in range(4)]
+            fed.hub.runs.table.add_event(1000.0, oldest, "status", "submitted by submitter ada; queued")
+            fed.hub.runs.table.set(oldest, attempt=2, created=3000.0)
+
+            assert await list_all_pages(fed.caller, most=1) == [oldest, *others[::-1]]
+            assert (await fed.view(oldest)).created == 1000.0
 
     drive(scenario())
 

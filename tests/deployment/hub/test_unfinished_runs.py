@@ -10,9 +10,9 @@ from hansa.artifacts import model_file
 from hansa.artifacts.unfinished_model import STATUS_KEY, read_mark
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.node.owner_handlers import _list_local_results
+from hansa.deployment.outputs.download import download
 from hansa.deployment.wire import api
 from hansa.deployment.worker.party import DeployedParty
-from hansa.remote.download import download
 from tests.deployment.federation import ANYTHING, PLAN, drive, federation
 
 pytestmark = pytest.mark.slow

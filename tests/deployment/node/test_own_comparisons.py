@@ -21,12 +21,12 @@ from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.reader import summary
 from hansa.deployment.node import owner_socket
 from hansa.deployment.outputs import own_comparison
+from hansa.deployment.outputs.download import download
 from hansa.deployment.wire import api
 from hansa.deployment.worker import own_comparison as worker
 from hansa.deployment.worker.data import loading
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.deployment.worker.process import Workers
-from hansa.remote.download import download
 from tests.console.asgi_client import HOST, Browser
 from tests.deployment.federation import ANYTHING, drive
 from tests.deployment.table_sites import start_sites

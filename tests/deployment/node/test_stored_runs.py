@@ -17,10 +17,10 @@ from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits
 from hansa.deployment.node import fetched_parts, owner_socket
 from hansa.deployment.node.stored_run_handlers import delete_run
 from hansa.deployment.operations.notifications.notifier import Notifier
+from hansa.deployment.outputs.download import download
 from hansa.deployment.wire import api
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import ConfigError
-from hansa.remote.download import download
 from hansa.vertical import PredictionAnswer, PredictionRequest, PredictionService, SecureBoost, VerticalRegression
 from tests.deployment.federation import ANYTHING, PLAN, TWO, drive, federation
 

@@ -43,8 +43,8 @@ def resume(
     """
     home_dir = home_of(home, "hansa resume")
     from hansa.deployment import client
+    from hansa.deployment.outputs.driver_results import find_home
     from hansa.remote.coordinator import runs as coordinated_runs
-    from hansa.remote.coordinator.home import find_home
 
     names = [name.strip() for name in (parties or "").split(",") if name.strip()]
     if parties is not None and not names:

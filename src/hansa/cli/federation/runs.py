@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from hansa.artifacts.saved_run import SavedRun
     from hansa.core.assessment import OwnComparison
     from hansa.deployment.identity import Credentials
+    from hansa.deployment.outputs.download import Download
     from hansa.deployment.wire.api import RunView
-    from hansa.remote.download import Download
 
 DEFAULT_LIMIT = 20
 """The number of runs listed without ``--all``."""
@@ -49,10 +49,11 @@ def list_runs(
     quiet: Quiet = False,
     verbose: Verbose = False,
 ) -> None:
-    """List the runs visible to you, newest first."""
+    """List the runs visible to you, those that were last submitted or resumed first."""
     home_dir = home_of(home, "hansa runs")
     from hansa.deployment import client
     from hansa.deployment.operations.run_progress import read_time_left
+    from hansa.deployment.wire.waiting import describe_state
 
     credentials = client.credentials_at(home_dir)
     limit = None if list_all else DEFAULT_LIMIT
@@ -68,7 +69,7 @@ def list_runs(
                 _format_round(view, read_time_left(credentials, view)),
                 view.owner,
                 date(view.created),
-                _format_cause(view, verbose),
+                describe_state(view, verbose=verbose),
             )
             for view in runs
         ]
@@ -100,21 +101,6 @@ def _format_round(run: RunView, time_left: str) -> str:
 
     count = f"{run.round}/{run.rounds}" if run.rounds else str(run.round)
     return f"{count}, {time_left}" if time_left else count
-
-
-def _format_cause(run: RunView, verbose: bool) -> str:
-    """Return why a run ended, or what it is waiting for. The reasons of sites that refused it need ``verbose``."""
-    from hansa.deployment.wire.waiting import describe_wait, name_party, separate_obstacles
-
-    if not run.cause:
-        return describe_wait(run)
-
-    summary, obstacles = separate_obstacles(run, run.cause)
-    if obstacles and not verbose:
-        return summary
-
-    party = name_party(run, run.party)
-    return f"{party}: {run.cause}" if party else run.cause
 
 
 def _run_to_json(run: RunView) -> dict[str, object]:
@@ -218,9 +204,9 @@ def fetch(
     home_dir = home_of(home, "hansa fetch")
     from hansa.artifacts import comparison_file
     from hansa.deployment import client
+    from hansa.deployment.outputs.download import download, to_folder_name
     from hansa.deployment.outputs.own_comparison import add_comparison
     from hansa.monitoring.run_folder import numbered
-    from hansa.remote.download import download, to_folder_name
 
     credentials = client.credentials_at(home_dir)
     view = client.find_run(credentials, run, on_newest=hint)

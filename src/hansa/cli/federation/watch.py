@@ -49,7 +49,7 @@ def watch(
     """
     home_dir = home_of(home, "hansa watch")
     from hansa.deployment import client
-    from hansa.remote.coordinator.home import find_home
+    from hansa.deployment.outputs.driver_results import find_home
 
     credentials = client.credentials_at(home_dir)
     view = client.find_run(credentials, run)
@@ -86,9 +86,10 @@ def follow(
         trackers: the values of ``--tracker``.
         download: whether to fetch the run once it has completed.
     """
+    from hansa.deployment.outputs.driver_results import find_home
     from hansa.deployment.wire.waiting import describe_holds
     from hansa.remote.coordinator import runs as coordinated_runs
-    from hansa.remote.coordinator.home import LOG_FILE, find_home
+    from hansa.remote.coordinator.home import LOG_FILE
 
     try:
         view, _ = watch_until_end(credentials, view, json, trackers=trackers)

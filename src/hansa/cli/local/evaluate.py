@@ -195,7 +195,7 @@ def _fetch(reference: str, scratch: Path, home: Path | None) -> Path:
     try:
         home_dir = home_of(home, "hansa evaluate")
         from hansa.deployment import client
-        from hansa.remote.download import download
+        from hansa.deployment.outputs.download import download
 
         credentials = client.credentials_at(home_dir)
     except HansaError as error:

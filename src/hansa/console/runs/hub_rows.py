@@ -18,7 +18,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire import api
 from hansa.deployment.wire.summaries import MAX_RUNS, RunSummaries, RunSummary, SummarizeRuns
-from hansa.deployment.wire.waiting import describe_wait
+from hansa.deployment.wire.waiting import describe_state
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
 
 _MARGIN: Final = 20
@@ -101,11 +101,10 @@ class HubRows:
 def _make_row(view: api.RunView, summary: RunSummary | None) -> RunRow:
     """Return a run's row. Without a summary, it has no data, settings or metrics."""
     status = "waiting" if view.status == "joining" else view.status
-    wait = describe_wait(view)
+    note = describe_state(view)
     if status == "waiting":  # The note continues the status.
-        wait = wait.removeprefix("waiting ")
+        note = note.removeprefix("waiting ")
 
-    note = view.cause or wait
     row = RunRow(
         key=view.run,
         name=view.name or view.run,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from hansa.console.feed import Snapshot
+from hansa.console.feed import ARCHIVE, Snapshot
 from hansa.console.pages import make_run_url
 from hansa.presentation.templating import render_page
 from hansa.reporting.details import DETAILS
@@ -24,8 +24,25 @@ _SECTIONS: Final = {
 """The sections linked from the page's navigation bar."""
 
 
-def render_run(top: str, snapshot: Snapshot, controls: str, *, warnings: Sequence[str] = (), own: str = "") -> str:
-    """Render a run's page, with the HTML of the user's ``controls``, and their node's ``warnings`` and ``own`` comparison."""
+def render_run(
+    top: str,
+    snapshot: Snapshot,
+    controls: str,
+    *,
+    warnings: Sequence[str] = (),
+    own: str = "",
+    has_archive: bool = False,
+    has_events: bool = True,
+) -> str:
+    """Render a run's page.
+
+    Args:
+        top: the page header.
+        snapshot: the run.
+        controls: the HTML of the user's buttons.
+        warnings, own: the warnings of the user's node, and the HTML of its comparison with training alone.
+        has_archive, has_events: whether the page links to the archive of the run's files, and to its events.
+    """
     return render_page(
         "console/run/page.html",
         top=top,
@@ -37,6 +54,8 @@ def render_run(top: str, snapshot: Snapshot, controls: str, *, warnings: Sequenc
         controls=controls,
         warnings=warnings,
         own=own,
+        archive=ARCHIVE if has_archive else "",
+        has_events=has_events,
     )
 
 

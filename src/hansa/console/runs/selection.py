@@ -12,11 +12,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, final
 
+from hansa.artifacts.metric_text import get_label
 from hansa.artifacts.strict_json import finite
-from hansa.console.run_rows import RunRow
+from hansa.console.run_rows import RunRow, format_time
 from hansa.core.assessment import DIFFERENCE_METRICS
-from hansa.core.metric_names import MetricName, get_split
-from hansa.errors import ConfigError, nearest
+from hansa.core.metric_names import MetricName, get_split, strip_split
+from hansa.errors import ConfigError, find_closest
 
 FIELDS: Final = {
     "name": "run",
@@ -44,7 +45,8 @@ _OPERATORS: Final[Mapping[str, Callable[[Any, Any], bool]]] = {
     "<": operator.lt,
     ">": operator.gt,
 }
-_CONDITION: Final = re.compile(rf"(?<!\S)([\w.:\[\]]+)\s*({'|'.join(_OPERATORS)})=?\s*(\S+)")
+_NAME: Final = re.compile(r"[\w.:\[\]]+")
+_CONDITION: Final = re.compile(rf"(?<!\S)({_NAME.pattern})\s*({'|'.join(_OPERATORS)})=?\s*(\S+)")
 """Matches a condition such as ``seed = 1`` or ``seed==1``. Its groups are the name, the operator and the operand."""
 _MAX_QUERY_CHARS: Final = 500
 _SHOWN_ELSEWHERE: Final = frozenset({"protocol.rounds", "data.source"})
@@ -109,6 +111,8 @@ def select_rows(rows: Sequence[RunRow], selection: Selection) -> list[RunRow]:
 
 def _parse_search(text: str, rows: Sequence[RunRow]) -> tuple[list[_Condition], list[str]]:
     """Split the text of the search box into conditions on the columns of ``rows``, and the remaining words."""
+    text = _join_headings(text, rows)
+
     conditions = []
     for name, sign, operand in _CONDITION.findall(text):
         conditions.append(_Condition(_find_column(rows, name), _OPERATORS[sign], operand))
@@ -147,8 +151,18 @@ def _make_sort_key(value: Any) -> tuple[bool, float, list[str]]:
     return True, 0.0, [part.zfill(20) if part.isdecimal() else part for part in parts]
 
 
+def _join_headings(text: str, rows: Sequence[RunRow]) -> str:
+    """Return the text with each metric's heading that starts a condition, such as ``best test accuracy``, as one name."""
+    metrics = {metric for row in rows for metric in row.final if _NAME.fullmatch(metric)}
+    for metric in sorted(metrics, key=len, reverse=True):
+        heading = "[ _]".join(map(re.escape, metric.split("_")))
+        for words, name in ((f"best[ .]{heading}", f"best.{metric}"), (heading, metric)):
+            text = re.sub(rf"(?<!\S){words}(?=\s*[<>=!])", name, text, flags=re.IGNORECASE)
+    return text
+
+
 def _find_column(rows: Sequence[RunRow], name: str) -> str:
-    """Return the key of the column that a condition names. A setting may be named by its last parts."""
+    """Return the key of the column that a condition names, in full or by the end of its name."""
     metrics = {metric for row in rows for metric in row.final}
     settings = {setting for row in rows for setting in row.settings}
 
@@ -157,16 +171,35 @@ def _find_column(rows: Sequence[RunRow], name: str) -> str:
     keys |= {metric: f"final:{metric}" for metric in metrics}
     keys |= {setting: f"setting:{setting}" for setting in settings}
     keys |= {label: key for key, label in FIELDS.items()}
-    if name in keys:
-        return keys[name]
+    for spelling in (name, name.casefold()):
+        if spelling in keys:
+            return keys[spelling]
 
-    candidates = sorted(setting for setting in settings if setting.endswith(f".{name}"))
-
+    candidates = _match_metrics(rows, name) or sorted(setting for setting in settings if setting.endswith(f".{name}"))
     if len(candidates) > 1:
         raise ConfigError(f"{name!r} is ambiguous; write {' or '.join(candidates[:5])}")
-    if not candidates:
-        raise ConfigError(f"no run has a metric or setting {name!r}; {nearest(name, keys)}")
-    return f"setting:{candidates[0]}"
+    if candidates:
+        return keys[candidates[0]]
+
+    closest = find_closest(name, keys)
+    example = next((row.primary.replace("_", " ") for row in rows if row.primary), FIELDS["round"])
+    hint = f"did you mean {closest!r}?" if closest else f"use a column's heading, such as {example} > 0"
+    raise ConfigError(f"no run has a metric or setting {name!r}; {hint}")
+
+
+def _match_metrics(rows: Sequence[RunRow], name: str) -> list[str]:
+    """Return the metrics that a name without a split, such as ``roc_auc`` or ``AUC``, may mean.
+
+    The splits of the runs' primary metrics are preferred, because the table shows those.
+    """
+    matches = []
+    for metric in sorted({metric for row in rows for metric in row.final}):
+        stem = strip_split(metric)
+        if name.casefold() in (stem.casefold(), get_label(stem).casefold()):
+            matches.append(metric)
+
+    shown_splits = {get_split(row.primary) for row in rows if row.primary}
+    return [metric for metric in matches if get_split(metric) in shown_splits] or matches
 
 
 def _satisfies(row: RunRow, condition: _Condition) -> bool:
@@ -175,6 +208,8 @@ def _satisfies(row: RunRow, condition: _Condition) -> bool:
     value = get_value(row, key)
     if value is None:
         return False
+    if key == "began":  # The table shows the day, and days in this format compare as strings.
+        value, _ = format_time(value)
 
     number = finite(value)
     if number is None:

@@ -138,6 +138,7 @@ document.addEventListener("visibilitychange", () => {  // browsers limit connect
   if (!document.hidden) follow()
 })
 addEventListener("resize", () => charts.forEach(figure => figure.plot && size(figure)))
+matchMedia("print").addEventListener("change", () => charts.forEach(figure => figure.plot ? size(figure) : mount(figure)))
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", load)
 load()
 follow()

@@ -31,15 +31,23 @@ function show(fresh) {
   const left = form.querySelector(".wide")?.scrollLeft ?? 0
   form.replaceChildren(...fresh.childNodes)
   form.querySelector(".wide")?.scrollTo(left, 0)
-  mark()
 }
 
 async function refresh() {
   if (!document.hidden) {
-    const answer = await fetch(location.href).catch(() => null)
+    const url = new URL(location.href)
+    for (const run of selected) url.searchParams.append("selected", run)
+    const answer = await fetch(url).catch(() => null)
     if (answer?.redirected) location.reload()  // the session has ended
     const fresh = answer?.ok && new DOMParser().parseFromString(await answer.text(), "text/html").getElementById("runs")
-    if (fresh) show(fresh)
+    if (fresh) {
+      for (const run of fresh.querySelectorAll(".deleted")) {
+        selected.delete(run.value)
+        run.remove()
+      }
+      show(fresh)
+      mark()
+    }
     live.textContent = answer?.ok ? "" : "The console is unreachable. This list may be out of date."
   }
   setTimeout(refresh, PERIOD)
@@ -65,4 +73,4 @@ filters?.addEventListener("change", ({ target }) => {
 })
 filters?.addEventListener("formdata", ({ formData }) => { if (!("chosen" in columns.dataset)) formData.delete("column") })
 mark()
-setTimeout(refresh, PERIOD)
+setTimeout(refresh, selected.size ? 0 : PERIOD)  // a selected run may have been deleted meanwhile

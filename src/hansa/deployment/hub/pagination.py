@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from hansa.deployment.hub.authorization import Resource, may
 from hansa.deployment.hub.runs import Runs
 from hansa.deployment.wire import packets
-from hansa.deployment.wire.api import ListRuns, Participant, RunList, RunView
+from hansa.deployment.wire.api import Before, ListRuns, Participant, RunList, RunView
 from hansa.deployment.wire.reasons import Busy, CalledUp, LoadingData, OnStandby
 
 MAX_PAGE_BYTES: Final = packets.MAX_PACKET - (64 << 10)
@@ -44,7 +44,12 @@ def page(runs: Runs, kind: str, name: str, request: ListRuns) -> RunList:
             break
         views.append(view)
 
-    return RunList(tuple(views), more=len(visible) - len(views))
+    n_remaining = len(visible) - len(views)
+    if not (n_remaining and views):
+        return RunList(tuple(views), more=n_remaining)
+
+    last = runs.run_events.get(views[-1].run)
+    return RunList(tuple(views), more=n_remaining, cursor=Before(last.queued, last.run))
 
 
 def _list_visible(runs: Runs, kind: str, name: str, request: ListRuns) -> list[str]:

@@ -77,9 +77,11 @@ class RunEvents:
         """Return an ``asyncio.Event`` that is set on the run's next event. Waiters then read it from the table."""
         return self._wakeups.setdefault(run, asyncio.Event())
 
-    def record(self, run: str, code: EventCode, *, party: str = "", round: int | None = None) -> None:
-        """Record an event of a run, and wake its readers."""
-        self._publish(self.table.add_event(self.clock(), run, code.kind, str(code), party, round, code=code))
+    def record(
+        self, run: str, code: EventCode, *, party: str = "", round: int | None = None, time: float | None = None
+    ) -> None:
+        """Record an event of a run, which happens now unless it has a ``time``, and wake the run's readers."""
+        self._publish(self.table.add_event(time or self.clock(), run, code.kind, str(code), party, round, code=code))
 
     def record_round(self, run: str, party: str, progress: Progress, frame: bytes, pace: bytes | None) -> None:
         """Record a party's report on a round, given decoded and as its ``frame``, and wake the run's readers."""

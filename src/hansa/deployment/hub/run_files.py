@@ -19,14 +19,16 @@ from hansa.core.message import decode
 from hansa.core.table.column_survey import to_codebook
 from hansa.core.table.run_schema import RunSchema
 from hansa.deployment.hub.reports.facts import describe_deployment
+from hansa.deployment.hub.resuming.history import add_former_parties
 from hansa.deployment.hub.unfinished_runs import UnfinishedRelease
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Record
 from hansa.deployment.store.digests import Stored
-from hansa.deployment.wire.api import Event, RunView
+from hansa.deployment.store.tables.attempts import Attempt
+from hansa.deployment.wire.api import Event, Participant, RunView
 from hansa.deployment.wire.data_shape import DataShape, digest_lazy_classes
-from hansa.deployment.wire.reasons import DataMismatch
 from hansa.deployment.wire.timeline import Timeline
+from hansa.deployment.wire.waiting import describe_answer
 from hansa.deployment.wire.worker_messages import Described, Result
 from hansa.plan.exported_learner import restore_learner
 
@@ -52,6 +54,7 @@ def write_run(
     with_report: bool = True,
     release: UnfinishedRelease | None = None,
     states: Sequence[Stored] = (),
+    attempts: Sequence[Attempt] = (),
 ) -> Path:
     """Write a run's folder: metrics, report and, if the server ran on the hub, its model, answer or table.
 
@@ -68,6 +71,7 @@ def write_run(
         with_answer: whether to include a query's answer or a table, which the status and the report also show.
         release: the decision on the model of a run that ended early.
         states: the hub's verified checkpoints and input files of such a run, if the reader may have that model.
+        attempts: the run's attempts that have started.
     """
     # Imported lazily, or every hub and node would load the report code and all learners at startup.
     from hansa.artifacts.unfinished_model import STATUS_KEY
@@ -82,8 +86,10 @@ def write_run(
         record = replace(record, result=None)
         result = Result(None)
 
-    files.begin(_build_run_info(record, view, result, shape, schema))
-    timeline = _write_metrics(files, record, view, rounds, result)
+    participants = add_former_parties(view, attempts)
+    files.begin(_build_run_info(record, view, participants, result, shape, schema))
+    timeline = _write_metrics(files, record, rounds, result)
+    files.annotate(describe_deployment(record, view, participants, timeline))
 
     metadata = _collect_model_metadata(record.described, result)
     if with_models and result.params is not None:
@@ -141,10 +147,8 @@ def _collect_model_metadata(plan: Described, result: Result) -> dict[str, str]:
     return {**(result.metadata or {}), **serialize_learner(restore_learner(tables_of(plan.plan)))}
 
 
-def _write_metrics(
-    files: RunFolder, record: Record, view: RunView, rounds: Iterable[Event], result: Result
-) -> Timeline:
-    """Write each round's metrics, and then the report's summary of the run. Return the timeline of the events."""
+def _write_metrics(files: RunFolder, record: Record, rounds: Iterable[Event], result: Result) -> Timeline:
+    """Write each round's metrics, and then the final assessments. Return the timeline of the events."""
     from hansa.artifacts.classification import Classification, select_results
 
     timeline = Timeline()
@@ -156,8 +160,7 @@ def _write_metrics(
             last_metrics = dict(round_record.metrics)
 
     central = msgspec.json.decode(result.classification, type=Classification) if result.classification else None
-    results = select_results(last_metrics, central, timeline.evaluation, _read_stopping_metric(record.described))
-    files.annotate(describe_deployment(record, view, timeline) | results)
+    files.annotate(select_results(last_metrics, central, timeline.evaluation, _read_stopping_metric(record.described)))
     return timeline
 
 
@@ -170,10 +173,15 @@ def _read_stopping_metric(plan: Described) -> str:
 
 
 def _build_run_info(
-    record: Record, view: RunView, result: Result, shape: DataShape | None, schema: RunSchema | None
+    record: Record,
+    view: RunView,
+    participants: Sequence[Participant],
+    result: Result,
+    shape: DataShape | None,
+    schema: RunSchema | None,
 ) -> RunInfo:
     plan = record.described
-    members = _list_members(plan, view)
+    members = _list_members(plan, view, participants)
     taking_part = [party for party, reason in members.items() if not reason]
 
     return RunInfo(
@@ -188,29 +196,19 @@ def _build_run_info(
         statement=plan.statement,
         members=dict(islice(members.items(), MAX_MEMBERS)),
         virtual=False,
-        began=record.started or record.created,
+        began=record.started or view.created,
         inputs=plan.inputs,
         learned_codebook=to_codebook(schema.codebook) if schema and schema.codebook else {},
         signature={} if shape is None else _describe_signature(plan, shape, schema),
     )
 
 
-def _list_members(plan: Described, view: RunView) -> dict[str, str]:
+def _list_members(plan: Described, view: RunView, participants: Sequence[Participant]) -> dict[str, str]:
     """Return each data-owning party with its exclusion reason; empty if it takes part."""
     members = {}
-    for seat in view.participants:
-        if not plan.roles[plan.role_of(seat.party)].owns:
-            continue
-
-        answer = seat.answer or "no answer"
-        if answer == "accepted":
-            members[seat.party] = ""
-        elif isinstance(seat.code, DataMismatch):
-            members[seat.party] = f"excluded: {seat.reason}"
-        elif seat.reason:
-            members[seat.party] = f"{answer}: {seat.reason}"
-        else:
-            members[seat.party] = answer
+    for seat in participants:
+        if plan.roles[plan.role_of(seat.party)].owns:
+            members[seat.party] = "" if seat.answer == "accepted" else describe_answer(view, seat)
     return members
 
 

@@ -14,7 +14,6 @@ from hansa.config.bundles.format import FILE as BUNDLE_FILE
 from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.result_access import Access
 from hansa.deployment.hub.result_holds import Reader
-from hansa.deployment.hub.resuming.history import add_former_parties
 from hansa.deployment.hub.run_events import shape_of
 from hansa.deployment.hub.run_files import write_run
 from hansa.deployment.hub.unfinished_runs import decide_release
@@ -115,7 +114,8 @@ class RunFolders:
 
         # The files are written on a thread. The database is read only on the event loop.
         rounds = self._stream_events(record.run, reader, asyncio.get_running_loop())
-        view = add_former_parties(self._hub.runs.view(record), self._hub.runs.run_events.attempts.of(record.run))
+        view = self._hub.runs.view(record)
+        attempts = self._hub.runs.run_events.attempts.of(record.run)
         traffic = self._hub.runs.table.traffic(record.run)
         accepted = (seat for seat in self._hub.runs.table.seats(record.run) if seat.answer == "accepted")
         shape = shape_of(record.described, accepted)
@@ -138,6 +138,7 @@ class RunFolders:
                 with_report=with_report,
                 release=release,
                 states=states,
+                attempts=attempts,
             )
             if bundle and with_models:
                 (folder / BUNDLE_FILE).write_bytes(bundle)

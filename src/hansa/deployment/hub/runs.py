@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from hansa.config.extras import require_model_libraries
 from hansa.config.toml import tables_of
-from hansa.core.codes import encode_code
+from hansa.core.codes import Code, encode_code
 from hansa.core.message import encode
 from hansa.deployment.hub.checkpoints import HubCheckpoints
 from hansa.deployment.hub.coordinators import list_coordinators_of
@@ -56,11 +56,12 @@ from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import ACTIVE, TERMINAL, Database, Journal, Mailbox, MemberTable, Record, Seat
+from hansa.deployment.store.tables.runs import LEFT
 from hansa.deployment.store.tables.wire_protocol import has_protocol_changed, record_protocol
 from hansa.deployment.wire import events, packets
 from hansa.deployment.wire.api import Participant, RunView, Submit
 from hansa.deployment.wire.packets import Answer, End, Finished, Report, Trouble
-from hansa.deployment.wire.reasons import Awaited
+from hansa.deployment.wire.reasons import Awaited, Left
 from hansa.deployment.wire.waiting import describe_wait, find_waits, name_party
 from hansa.deployment.wire.worker_messages import Body, Described
 from hansa.errors import ConfigError, MessageRefused, NotAuthorized
@@ -322,7 +323,8 @@ class Runs:
         name = request.name or plan.name or run
         self.joining.require_sendable(name, owner, plan, request, hosts, bundle)
 
-        self.table.add(run, name, owner, plan, encode(request), self.run_events.clock())
+        now = self.run_events.clock()
+        self.table.add(run, name, owner, plan, encode(request), now)
         if bundle:
             self.run_events.bundles.add(run, bundle)
 
@@ -333,7 +335,7 @@ class Runs:
             for input_name, file in uploads.items():
                 self._journal.give(run, input_name, file)
 
-        self.run_events.record(run, event)
+        self.run_events.record(run, event, time=now)
         self._begin_next()
         return run
 
@@ -496,7 +498,7 @@ class Runs:
             remedy=record.remedy,
             round=record.round,
             rounds=plan.summary.terms.last,
-            created=record.created,
+            created=self.table.find_submission_time(record),
             started=record.started,
             ended=record.ended,
             digest=plan.summary.digest,
@@ -512,9 +514,21 @@ class Runs:
     def _view_seat(self, record: Record, seat: Seat) -> Participant:
         """Return the API view of an invited party."""
         connected = seat.host == HUB or self._connected(seat.host)
-        if seat.host in self.running.pauses.get(record.run).awaited:
-            return Participant(seat.party, seat.host, seat.answer, str(Awaited()), connected, encode_code(Awaited()))
-        if record.ended and seat.answer == "accepted":  # whether it was on standby no longer matters
+
+        code: Code | None = None
+        if seat.finished == LEFT:
+            member = self._members.get(seat.host)
+            revoked = None if member is None else member.revoked
+            code = Left(was_revoked=revoked is not None and revoked <= (record.ended or revoked))
+        elif seat.host in self.running.pauses.get(record.run).awaited:
+            code = Awaited()
+        if code is not None:
+            return Participant(seat.party, seat.host, seat.answer, str(code), connected, encode_code(code))
+
+        # It no longer matters that a node was on standby, or that its owner could have approved the run.
+        was_on_standby = record.ended and seat.answer == "accepted"
+        is_too_late = record.status != "joining" and awaits_approval(seat)
+        if was_on_standby or is_too_late:
             return Participant(seat.party, seat.host, seat.answer, "", connected)
         return Participant(seat.party, seat.host, seat.answer, seat.reason, connected, encode_code(seat.code))
 
@@ -642,7 +656,7 @@ class Runs:
         for record in unfinished:  # queued runs first, or ending an active run would start them
             _, submitter = record.owner
             member = self._members.get(submitter)
-            if member is not None and member.revoked is not None and member.revoked >= record.created:
+            if member is not None and member.revoked is not None and member.revoked >= record.queued:
                 cause = f"its submitter, {' '.join(record.owner)}, was revoked"
                 remedy = f"an operator can resume it with: hansa resume {record.run}"
                 self._end(record.run, Ending("stopped", cause, "", remedy))
@@ -712,7 +726,7 @@ class Runs:
                 break
 
             runs_by_owner = Counter(record.owner for record in occupying)
-            next_run = min(startable, key=lambda record: (runs_by_owner[record.owner], record.created))
+            next_run = min(startable, key=lambda record: (runs_by_owner[record.owner], record.queued))
             self.joining.send_offers(next_run)
 
         if self._suspension.free_slots():

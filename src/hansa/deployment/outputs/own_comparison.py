@@ -22,7 +22,7 @@ from hansa.deployment.node import local_models, owner_socket
 from hansa.deployment.node.comparison_messages import ShowComparison, StartComparison, locate_compared_model
 from hansa.deployment.outputs import fetching
 from hansa.deployment.wire.worker_messages import ComparisonState
-from hansa.errors import ConfigError, HansaError, StoreError
+from hansa.errors import ConfigError, HansaError, StoreError, Unreachable
 from hansa.reporting.facts import get_kind
 from hansa.reporting.report import report
 
@@ -64,11 +64,26 @@ def add_comparison(home: Path, run: str, folder: Path, notify: Callable[[str], N
         return None
 
     try:
-        write_own_comparison(folder, comparison.without_quotes())
-        write_atomically(folder / "report.html", report(folder).encode())
+        _write_comparison(folder, comparison)
     except (HansaError, OSError) as error:
         notify(f"the comparison could not be added to the report: {error}")
     return comparison
+
+
+def add_finished_comparison(home: Path, run: str, folder: Path) -> None:
+    """Add the owner's comparison to a fetched run and its report if the node has made it, and start none."""
+    try:
+        comparison = get_comparison(home, run)
+    except Unreachable:  # the hub's files need no running node
+        return
+
+    if comparison.state == "done":
+        _write_comparison(folder, comparison)
+
+
+def _write_comparison(folder: Path, comparison: OwnComparison) -> None:
+    write_own_comparison(folder, comparison.without_quotes())
+    write_atomically(folder / "report.html", report(folder).encode())
 
 
 def request_comparison(home: Path, credentials: Credentials, run: str) -> None:

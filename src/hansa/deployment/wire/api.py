@@ -87,7 +87,7 @@ class Before(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Pagination cursor: the last run of the previous page. The next page starts at the next older run, even if this one has been deleted.
 
     Args:
-        created: the run's creation time, in POSIX seconds on the hub's clock.
+        created: when the run was submitted or last resumed, in POSIX seconds on the hub's clock.
         run: the run ID.
     """
 
@@ -145,7 +145,7 @@ class RunView(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         status: "queued", "joining", "running", "completed", "failed" or "stopped".
         cause, party, remedy: why the run ended, the party involved, and a hint for fixing it; each may be empty.
         round, rounds: the last reported round, and the number of rounds in the plan.
-        created, started, ended: POSIX seconds on the hub's clock.
+        created, started, ended: POSIX seconds on the hub's clock. A resume does not change ``created``.
         digest: the plan's digest, 64 hexadecimal digits.
         participants: the invited parties.
         holds: the nodes whose owners must release the result, with their decisions.
@@ -172,8 +172,9 @@ class RunList(Message, frozen=True):
     """One page of the runs visible to the caller.
 
     Args:
-        runs: newest first; fewer than requested if more would not fit in a packet.
+        runs: those that were last submitted or resumed first; fewer than requested if more would not fit in a packet.
         more: the number of remaining runs, all of them older.
+        cursor: where the next page starts, if there is one.
     """
 
     tag = "hansa.api.run-list/2"
@@ -181,6 +182,7 @@ class RunList(Message, frozen=True):
 
     runs: tuple[RunView, ...]
     more: Count = 0
+    cursor: Before | msgspec.UnsetType = msgspec.UNSET
 
 
 class StopRun(Message, frozen=True):

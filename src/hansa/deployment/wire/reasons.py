@@ -97,6 +97,16 @@ class CalledUp(Code, frozen=True, tag="called-up"):
         return "called up"
 
 
+@final
+class Left(Code, frozen=True, tag="left"):
+    """The node has left the run for good, because it `was_revoked` or has lost its state."""
+
+    was_revoked: bool
+
+    def __str__(self) -> str:
+        return "was revoked, and left the run" if self.was_revoked else "left the run"
+
+
 # Why a node refuses an offer.
 
 
@@ -236,6 +246,7 @@ ANSWER_CODES: Final[tuple[type[Code], ...]] = (
     OnStandby,
     CalledUp,
     Awaited,
+    Left,
     PolicyViolation,
     DatasetNotBound,
     Obstacles,

@@ -1,4 +1,4 @@
-"""Whom a run is waiting for, and why, derived from its :class:`~hansa.deployment.wire.api.RunView`."""
+"""A run's state in words, such as whom it is waiting for and why, derived from its :class:`~hansa.deployment.wire.api.RunView`."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from hansa.deployment.wire.reasons import (
     Busy,
     CalledUp,
     DataMismatch,
+    Left,
     LoadingData,
     OnStandby,
     ResultAwaitsRelease,
@@ -48,6 +49,42 @@ class Wait(NamedTuple):
         singular, plural = _TEXTS[self.reason]
         template = plural if len(self.nodes) > 1 else singular
         return template.format(join_names(self.nodes))
+
+
+def describe_state(view: RunView, *, verbose: bool = True) -> str:
+    """Return what follows a run's status in ``hansa runs``, the console and the report.
+
+    That is why the run ended, or else what it waits for and which nodes have left it. Unless ``verbose``, a cause omits
+    the reasons of the sites that refused the run.
+    """
+    if not view.cause:
+        departures = {seat.host: f"{seat.host} {seat.reason}" for seat in view.participants if has_left(seat)}
+        return "; ".join(filter(None, [describe_wait(view), *departures.values()]))
+
+    summary, obstacles = separate_obstacles(view, view.cause)
+    if obstacles and not verbose:
+        return summary
+
+    party = name_party(view, view.party)
+    return f"{party}: {view.cause}" if party else view.cause
+
+
+def describe_answer(view: RunView, participant: Participant) -> str:
+    """Return how an invited party has answered the run's latest offer, or that it has left since."""
+    if participant.answer == "accepted":
+        return participant.reason if has_left(participant) else "accepted"
+    if isinstance(participant.code, DataMismatch):
+        return f"excluded: {participant.reason}"
+    if participant.answer == "pending" and view.status != "joining":
+        return "had not decided"
+
+    answer = participant.answer or "no answer"
+    return f"{answer}: {participant.reason}" if participant.reason else answer
+
+
+def has_left(participant: Participant) -> bool:
+    """Return whether a party has left a run for good, so that the run does not wait for its node."""
+    return isinstance(participant.code, Left)
 
 
 def find_waits(view: RunView) -> list[Wait]:
@@ -179,7 +216,7 @@ def _find_reason(status: str, participant: Participant) -> Reason | None:
     """Return why a run with this status waits for a participant, or None if it does not."""
     if status == "running":
         is_offline = participant.answer == "accepted" and not participant.connected
-        return "offline" if is_offline else None
+        return "offline" if is_offline and not has_left(participant) else None
     if status != "joining" or participant.answer == "refused":
         return None
 

@@ -1,11 +1,10 @@
-"""The home of a submitter's coordinator: its identity, its settings, and the result that stays in it."""
+"""The home of a submitter's coordinator: its identity and its settings."""
 
 from __future__ import annotations
 
 import os
 import sys
 import time
-from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,7 +21,6 @@ from hansa.deployment.guard.policy.table import is_allowlist_entry
 from hansa.deployment.hub.published_variants import find_published_variant
 from hansa.deployment.identity.coordinator_names import (
     get_coordinator_home,
-    is_coordinator_name,
     make_coordinator_name,
 )
 from hansa.deployment.identity.credentials import Credentials, has_identity
@@ -30,12 +28,8 @@ from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.files import private_folder, read_private, write_private
 from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.process.address import parse_hub_address
-from hansa.deployment.process.spool import Spool
-from hansa.deployment.store.digests import list_results, require_intact
-from hansa.deployment.store.inspection import Inspection
 from hansa.deployment.wire import api
-from hansa.deployment.wire.bodies import read
-from hansa.deployment.wire.worker_messages import Described, Result, Unusable
+from hansa.deployment.wire.worker_messages import Described, Unusable
 from hansa.deployment.worker.description import describe
 from hansa.errors import ConfigError
 
@@ -104,18 +98,6 @@ async def _describe_with_digests(plan_text: str) -> tuple[Described, list[str]]:
     if variant is not None:
         digests.append(variant.plan.summary.digest)
     return plan, digests
-
-
-def find_name(view: api.RunView) -> str:
-    """Return the name of a run's coordinator if it is on its submitter's machine; otherwise the empty string."""
-    return next((participant.host for participant in view.participants if is_coordinator_name(participant.host)), "")
-
-
-def find_home(credentials: Credentials, view: api.RunView) -> Path | None:
-    """Return the home of a run's coordinator, if the run was submitted from this member's home."""
-    name = find_name(view)
-    home = get_coordinator_home(credentials.home, name)
-    return home if name and has_identity(home) else None
 
 
 def certify(submitter: Credentials, home: Path) -> None:
@@ -205,27 +187,6 @@ def make_environment(home: Path) -> dict[str, str]:
 
     import_paths = dict.fromkeys([*_list_import_paths(), *submission.import_paths])
     return {**environment, "PYTHONPATH": os.pathsep.join(import_paths)}
-
-
-def read_result(home: Path, run: str) -> Result | None:
-    """Return the driver's result, whether or not the coordinator is running; None if the driver has not returned.
-
-    Raises:
-        StoreError: the result is damaged.
-    """
-    with closing(Inspection(home / "node.db")) as database:
-        results = list_results(database.read, run)
-    if not results:
-        return None
-
-    (stored,) = results
-    spool = Spool(home / "spool")
-    require_intact(stored.check_row(database.name))
-    require_intact(stored.check_file(spool))
-
-    result, _ = read(stored.body, (Result,), spool, verify=False)
-    assert isinstance(result, Result)
-    return result
 
 
 def _read_submission(home: Path) -> _Submission:

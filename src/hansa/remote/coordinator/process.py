@@ -24,6 +24,7 @@ from hansa.core.platforms import OWN_CONSOLE, remove_tree
 from hansa.core.site import LOG_FOLDER, STATE_FOLDER, RunContext, Site, get_site_folder
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.outputs.driver_results import read_result
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire import api
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
@@ -112,7 +113,7 @@ class Coordinator:
 
         # An error here would print a traceback at exit, and keep the other coordinators from stopping in order.
         try:
-            result = homes.read_result(self._home, self._run)
+            result = read_result(self._home, self._run)
         except StoreError as error:
             self._notify(f"the driver of run {self._run} ends with this process, and its state cannot be read: {error}")
             return

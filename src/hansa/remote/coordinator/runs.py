@@ -13,10 +13,11 @@ from hansa.core.platforms import remove_tree
 from hansa.core.site import EXCHANGE_FOLDER
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
+from hansa.deployment.outputs.driver_results import find_home, find_name
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError, LinkError
-from hansa.remote.coordinator.home import create_home, find_home, find_name
+from hansa.remote.coordinator.home import create_home
 from hansa.remote.coordinator.process import Coordinator, CoordinatorBusyError, discard_state, stop_coordinator
 from hansa.remote.plan_source import Notify
 

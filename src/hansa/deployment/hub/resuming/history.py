@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
 from hansa.deployment.hub.run_events import shape_of
 from hansa.deployment.store import Record, Seat
 from hansa.deployment.store.tables.attempts import Attempt
@@ -50,8 +48,8 @@ def explain_mismatch(previous: Attempt | None, seat: Seat) -> str:
     return ""
 
 
-def add_former_parties(view: RunView, attempts: Sequence[Attempt]) -> RunView:
-    """Return a run's view for its report, in which every party of an earlier attempt counts as taking part."""
+def add_former_parties(view: RunView, attempts: Sequence[Attempt]) -> tuple[Participant, ...]:
+    """Return the participants for a run's report, in which every party of an earlier attempt counts as taking part."""
     contributors = dict.fromkeys(party for attempt in attempts for party in attempt.parties)
 
     participants = {participant.party: participant for participant in view.participants}
@@ -60,4 +58,4 @@ def add_former_parties(view: RunView, attempts: Sequence[Attempt]) -> RunView:
         if not has_accepted:
             participants[party] = Participant(party, party, "accepted", "", connected=True)
 
-    return replace(view, participants=tuple(participants.values()))
+    return tuple(participants.values())

@@ -54,7 +54,8 @@ class Record:
         status: "queued", one of :data:`ACTIVE`, or one of :data:`TERMINAL`.
         cause, party, remedy: why the run ended, the party concerned, and a hint.
         round: the last reported round.
-        created, started, ended: POSIX seconds.
+        queued: when it was submitted or last resumed, in POSIX seconds. Its column is ``created``.
+        started, ended: POSIX seconds.
         attempt: starts at 1 and increases with each resume.
         anew: whether the run must restart as a new run, because its saved state is lost or cannot be used.
         result: the server's result, if the hub has it.
@@ -70,7 +71,7 @@ class Record:
     party: str
     remedy: str
     round: int | None
-    created: float
+    queued: float
     started: float | None
     ended: float | None
     attempt: int
@@ -166,6 +167,14 @@ class RunTable:
         records = self._select("WHERE run = ?", run)
         return records[0] if records else None
 
+    def find_submission_time(self, record: Record) -> float:
+        """Return when a run was submitted. That is the time of its first event, which a resume does not change."""
+        if record.attempt == 1:
+            return record.queued
+
+        rows = self._db.read("SELECT time FROM events WHERE run = ? ORDER BY number LIMIT 1", record.run)
+        return float(rows[0][0]) if rows else record.queued
+
     def all(self, statuses: Sequence[str] = ()) -> list[Record]:
         """Return all runs, or those in one of ``statuses``, the oldest first."""
         if not statuses:
@@ -181,7 +190,7 @@ class RunTable:
 
         Args:
             host: the machine.
-            before: a pagination cursor (creation time, run ID); only runs after it in this order are returned.
+            before: a pagination cursor (:attr:`Record.queued`, run ID); only runs after it in this order are returned.
             begins: a run ID prefix to filter by.
         """
         cursor_time, cursor_run = before if before is not None else (math.inf, "")
@@ -451,7 +460,7 @@ def _decode_seat(
 
 def _decode_record(run: str, name: str, kind: str, owner: str, *rest: Any) -> Record:
     """Build a record from a row with the columns ``_COLUMNS``."""
-    described, request, status, cause, party, remedy, round, created, started, ended, attempt, anew, *body = rest
+    described, request, status, cause, party, remedy, round, queued, started, ended, attempt, anew, *body = rest
     tag, size, inline, blob = body
     result = Body(tag=tag, size=size, inline=inline, blob=blob) if tag else None
 
@@ -466,7 +475,7 @@ def _decode_record(run: str, name: str, kind: str, owner: str, *rest: Any) -> Re
         party=party,
         remedy=remedy,
         round=round,
-        created=created,
+        queued=queued,
         started=started,
         ended=ended,
         attempt=attempt,

@@ -26,13 +26,12 @@ from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.node import local_models
 from hansa.deployment.outputs import fetching
+from hansa.deployment.outputs.driver_results import find_home, read_result
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.worker_messages import Result
 from hansa.errors import HansaError, Unreachable
 from hansa.plan.exported_learner import find_original_learner
-from hansa.remote.coordinator.home import find_home, read_result
-from hansa.reporting.importance import render_importance
 from hansa.reporting.report import report
 from hansa.reporting.scorecard import render_scorecard
 
@@ -106,7 +105,7 @@ def download(
     # The hub's report leaves out what only those who hold the model, or a part of it, may know.
     if folder / "report.html" in files:
         saved = read_tail(folder)
-        if render_importance(saved) or render_scorecard(saved):
+        if saved.models or render_scorecard(saved):
             (folder / "report.html").write_text(report(folder), encoding="utf-8")
 
     return Download(files, tables, here)
@@ -114,6 +113,9 @@ def download(
 
 def _read_driver_result(credentials: Credentials, run: str) -> Result | None:
     """Return the result of a run's driver, if this member's machine was its coordinator."""
+    if credentials.member or credentials.user:  # A console acts for someone else, and the home is not theirs.
+        return None
+
     coordinator_home = find_home(credentials, client.find_run(credentials, run))
     return None if coordinator_home is None else read_result(coordinator_home, run)
 

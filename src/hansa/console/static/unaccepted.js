@@ -1,0 +1,9 @@
+"use strict"
+// Reloads the page of a run that this node has not accepted when its text changes, as after the owner's approval.
+
+setInterval(async () => {
+  const answer = !document.hidden && await fetch(location.href).catch(() => null)
+  if (!answer?.ok) return
+  const fresh = new DOMParser().parseFromString(await answer.text(), "text/html")
+  if (fresh.querySelector("main").textContent !== document.querySelector("main").textContent) location.reload()
+}, 3000)
