@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
@@ -66,7 +67,8 @@ def describe_state(view: RunView, *, verbose: bool = True) -> str:
         return summary
 
     party = name_party(view, view.party)
-    return f"{party}: {view.cause}" if party else view.cause
+    is_named = re.search(rf"(?<![\w-]){re.escape(party)}(?![\w-])", view.cause)
+    return f"{party}: {view.cause}" if party and not is_named else view.cause
 
 
 def describe_answer(view: RunView, participant: Participant) -> str:
