@@ -147,11 +147,13 @@ def check_request(page, home, ada):
         "statistics, regression",
         PURPOSE,
         "age, ldl",
-        "secure aggregation",
+        "in a secure sum",
         "fewer than 5 people",
     ):
         expect(overview).to_contain_text(words)
-    assert page.locator("article :is(.open, .bad), details[open]").count() == 0
+    expect(page.locator("article :is(.open, .bad), details[open]")).to_have_text(
+        [re.compile("No differential privacy")]
+    )
     assert "20%" not in page.locator("article").text_content()
     require_accessible(page)
 

@@ -59,6 +59,7 @@ class Contribution(Numbered, frozen=True, omit_defaults=True):
 
     tag = "hansa.contribution/1"
     discloses = "one party's model update, its number of examples and its training metrics"
+    summand_form = "readable"
 
     delta: Tensor
     weight: float
@@ -71,6 +72,7 @@ class Coded(Numbered, frozen=True):
 
     tag = "hansa.coded/1"
     discloses = "one party's model update, as encoded by the codec, its number of examples and its training metrics"
+    summand_form = "readable"
 
     parts: dict[str, Tensor]
     weight: float
@@ -89,6 +91,7 @@ class ContributionWithExtras(Numbered, frozen=True):
 
     tag = "hansa.contribution-with-extras/1"
     discloses = "one party's model update and extra tensors, its number of examples and its training metrics"
+    summand_form = "readable"
 
     delta: Tensor | None
     parts: dict[str, Tensor]

@@ -434,6 +434,12 @@ class Analysis(Protocol):
                 "remove the noise, or query 'statistics' or a 'histogram'"
             )
 
+    @property
+    def summand(self) -> str:
+        """What a site adds to the server's sums, in the words that its owner reads."""
+        noise = "" if self.record_level_dp is None else ", with noise"
+        return f"the query's counts and sums over its rows{noise}"
+
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         require_linear("Analysis", aggregation)
         self._require_compatible(aggregation)
@@ -454,6 +460,7 @@ class Analysis(Protocol):
                 starts=True,
                 saves=CompoundCheckpoint if self.is_compound else Inquiry,
                 result=Answer,
+                summands={"client": (self.summand,)},
             ),
             "client": Role(
                 client,

@@ -90,7 +90,9 @@ _CODES: Final = {dtype: code for code, dtype in _DTYPES.items()}
 
 ContentKind: TypeAlias = Literal["data", "test metrics", "overlap", "sizes", "control"]
 """What a message holds: a party's test metrics, the IDs that the parties share, only counts of rows or columns, only
-keys and signals, or any other data. An owner's review lists the first and the last in full, and sums up the others."""
+keys and signals, or any other data."""
+SummandForm: TypeAlias = Literal["readable", "masked"]
+"""How an aggregation's message carries a party's summands: for its receiver to read, or only as a part of a secure sum."""
 
 
 class Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -100,12 +102,18 @@ class Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     str, bytes, :class:`~hansa.core.tensor.Tensor`, :class:`~hansa.core.params.Params` or other structs, and optionals,
     lists, tuples or string-keyed dicts of these. NumPy scalars are encoded as Python numbers.
 
+    A node's owner reads a list of what leaves the site, which is built from these declarations. It has ``plain_contents``
+    if the class sets them, in a few words from the sender's side, and otherwise ``discloses``. An aggregation's message
+    cannot know what it carries, so it sets ``summand_form``, and the list has the receiving role's ``summands``.
+
     The encoding of a released tag is frozen, so a message whose fields change gets a new tag.
     """
 
     tag: ClassVar[str] = ""
     discloses: ClassVar[str] = ""
     content_kind: ClassVar[ContentKind] = "data"
+    plain_contents: ClassVar[tuple[str, ...]] = ()
+    summand_form: ClassVar[SummandForm | None] = None
 
 
 Frame: TypeAlias = bytes | bytearray | memoryview

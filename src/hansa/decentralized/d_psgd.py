@@ -62,6 +62,7 @@ class PeerModel(Numbered, frozen=True):
 
     tag = "hansa.peer-model/1"
     discloses = "one peer's own model in one round, to one of its neighbours"
+    plain_contents = ("its own model in each round",)
 
     model: Tensor
 

@@ -22,6 +22,7 @@ from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import Mechanism
 from hansa.core.privacy.threat_model import Harm, Leak, SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Protocol, ProtocolFacts, Role, Withdraw, sent_by
+from hansa.core.protocol.role import TEST_METRICS, UPDATES
 from hansa.core.terms import Drawing, Terms
 from hansa.driver.client import make_client_role
 from hansa.driver.limits import DEFAULT_CLIP_NORM, Limits, Visibility
@@ -222,8 +223,20 @@ def make_roles(limits: Limits, server: Callable[[Party], Coroutine[Any, Any, Any
     if limits.evaluation_numbers or limits.train_metrics_numbers:
         replies.append(PartyMetrics if limits.shows_replies else MetricNames)
 
+    summands = [UPDATES] if limits.train_numbers else []
+    if limits.evaluation_numbers and not limits.shows_replies:
+        summands.append(TEST_METRICS)
+    summands += [analysis.summand for analysis in limits.analyses.values()]
+
     return {
-        "server": Role(server, sent_by("client", kinds=replies), starts=True, saves=CoordinatorState, result=Params),
+        "server": Role(
+            server,
+            sent_by("client", kinds=replies),
+            starts=True,
+            saves=CoordinatorState,
+            result=Params,
+            summands={"client": tuple(summands)},
+        ),
         "client": make_client_role(limits),
     }
 

@@ -50,6 +50,7 @@ class MetricNames(Numbered, frozen=True):
 
     tag = "hansa.driver.metric-names/1"
     discloses = "the names of one party's metrics, but not their values"
+    plain_contents = ("the names of its metrics",)
 
     names: list[str]
 

@@ -84,6 +84,7 @@ class TrainedAlone(Numbered, frozen=True):
 
     tag = "hansa.trained-alone/1"
     discloses = "the model that one party trained on its local data only"
+    plain_contents = ("a model trained on its rows alone, which the other sites then get",)
 
     params: Params
 

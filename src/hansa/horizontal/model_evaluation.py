@@ -67,6 +67,8 @@ from hansa.learners.evaluation.site_evaluation import SiteEvaluation, make_empty
 from hansa.learners.evaluation.site_totals import SiteTotals, list_cells
 from hansa.learners.evaluation.subgroups import score_by_value
 
+_SCORES: Final = "counts of the model's scores by class or sums of its errors, and counts of unusable rows"
+
 
 def _sums_in_bands(run: Situation) -> bool:
     return run.is_secure and not run.component.uses_own_metrics
@@ -161,6 +163,7 @@ class ModelEvaluated(Numbered, frozen=True):
         " secure sum, also its counts of scores by class in groups of min_rows, or its sums of errors, and its numbers of"
         " rows that do not fit the model"
     )
+    plain_contents = (_SCORES, "whether its data has changed since the training, and whether it has enough people")
 
     evaluation: SiteEvaluation
     is_unchanged: bool
@@ -319,7 +322,7 @@ class ModelEvaluation(Protocol):
             answers += (SubgroupValues if aggregation.is_secure else OpenSubgroups,)
 
         return {
-            "server": Role(server, sent_by("client", kinds=answers), starts=True),
+            "server": Role(server, sent_by("client", kinds=answers), starts=True, summands={"client": (_SCORES,)}),
             "client": Role(
                 client,
                 sent_by("server", kinds=requests),

@@ -16,6 +16,7 @@ from hansa.core.params import Params
 from hansa.core.party import HasParams, Party, get_initial_model
 from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role, Withdraw, sent_by
+from hansa.core.protocol.role import TEST_METRICS
 from hansa.core.round_notes import make_notes
 from hansa.core.terms import Terms, share_of
 from hansa.errors import RunError
@@ -47,7 +48,12 @@ def make_roles(
 
     sum_messages = aggregation.messages if aggregation.is_secure else ()
     return {
-        "server": Role(server, sent_by("client", kinds=(SiteEvaluation, Withdraw, *sum_messages)), starts=True),
+        "server": Role(
+            server,
+            sent_by("client", kinds=(SiteEvaluation, Withdraw, *sum_messages)),
+            starts=True,
+            summands={"client": (TEST_METRICS,)},
+        ),
         "client": Role(
             client,
             sent_by("server", kinds=(EvaluateTask, *aggregation.answers)),

@@ -21,7 +21,7 @@ from hansa.config import catalog, registry, schema
 from hansa.core.assessment import asks_for_totals
 from hansa.core.capabilities import get_learner_facts, get_stage_facts
 from hansa.core.extra_tensors import Payload
-from hansa.core.message import ContentKind, Message
+from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.patterns.progress import AssessedProgress, PooledProgress
 from hansa.core.pipeline import Projection, Stage, stages
@@ -55,6 +55,7 @@ from hansa.privacy.lineage import (
     make_unknown,
     select_data_inputs,
 )
+from hansa.privacy.message_contents import MessageContents, get_declared
 from hansa.privacy.noise_to_signal import describe_excess_noise
 from hansa.privacy.statement_record import Disclosure as Disclosure  # noqa: PLC0414 - also imported from here
 from hansa.privacy.statement_record import Statement as Statement  # noqa: PLC0414 - also imported from here
@@ -116,7 +117,6 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     pipeline = _list_stages(plan)
     claims = list_claims(plan, population, sizes)
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
-    disclosures = _list_disclosures(plan, roles)
 
     payload = find_payload(roles)
     cohort = _count_cohort(plan, population)
@@ -130,7 +130,7 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     result = Statement(
         method=_summarize(plan.protocol, "protocols"),
         model=_summarize_learner(plan) if "learner" in plan.protocol.uses else "",
-        disclosures=disclosures,
+        disclosures=_list_disclosures(plan, roles, facts),
         protections=_list_protections(plan, pipeline, population, payload),
         guarantee=". ".join(sentences),
         threats=(*_list_threat_models(plan, pipeline, cohort), *render_exposure(leaks, remedy)),
@@ -349,7 +349,7 @@ def disclosed(kind: type[Message], plan: Plan, *, payload: Payload | None = None
 
 def _sends_totals(kind: type[Message], plan: Plan) -> bool:
     """Return whether a message class carries a party's test metrics, which come with score totals under this plan."""
-    if _get_content_kind(kind) != "test metrics":
+    if get_declared(kind, "content_kind") != "test metrics":
         return False
     if plan.dp_unit or plan.protocol.driver:
         return False
@@ -457,10 +457,18 @@ def _describe_fidelity(plan: Plan, stage: Any, population: int | None) -> str:
     return "".join(f". {text[0].upper()}{text[1:]}" for text in sentences if text)
 
 
-def _list_disclosures(plan: Plan, roles: Mapping[str, Role]) -> tuple[Disclosure, ...]:
+def _list_disclosures(plan: Plan, roles: Mapping[str, Role], facts: Collection[Fact]) -> tuple[Disclosure, ...]:
     """Return what each role, and the run's owner, learns from each class of message that it receives."""
     payload = find_payload(roles)
     omits_model = payload is not None and not payload.has_model
+    sends_totals = any(_sends_totals(kind, plan) for role in roles.values() for kind in role.receives)
+    contents = MessageContents(
+        plan,
+        payload,
+        has_noisy_updates="senders_add_noise" in facts,
+        has_exact_metrics=not plan.dp_unit or "asks_for_exact_metrics" in facts,
+        has_score_totals=sends_totals or plan.sends_histograms or plan.sends_calibration,
+    )
 
     disclosures = []
     for name, role in roles.items():
@@ -476,16 +484,17 @@ def _list_disclosures(plan: Plan, roles: Mapping[str, Role]) -> tuple[Disclosure
                 tag=kind.tag,
                 small=not _has_tensors(kind),
                 sender_roles=tuple(senders),
-                content_kind=_get_content_kind(kind),
+                content_kind=get_declared(kind, "content_kind"),
+                contents=contents.of(kind, role, senders),
+                is_masked=get_declared(kind, "summand_form") == "masked",
             )
             disclosures.append(disclosure)
 
     # The run's owner receives the progress reports of the roles that drive the run.
-    reporters = tuple(name for name, role in roles.items() if role.starts)
+    reporters = tuple(name for name, role in roles.items() if role.starts and role.reports)
     reports: list[type[Progress]] = [Progress]
     if plan.sends_histograms:
         reports.append(PooledProgress)
-    sends_totals = any(_sends_totals(kind, plan) for role in roles.values() for kind in role.receives)
     if sends_totals or _assesses_model(plan, has_guest="guest" in roles):
         reports.append(AssessedProgress)
 
@@ -498,7 +507,8 @@ def _list_disclosures(plan: Plan, roles: Mapping[str, Role]) -> tuple[Disclosure
             models=0,
             tag=report.tag,
             sender_roles=reporters,
-            content_kind=_get_content_kind(report),
+            content_kind=report.content_kind,
+            contents=report.plain_contents,
         )
         disclosures.append(disclosure)
 
@@ -513,16 +523,6 @@ def _assesses_model(plan: Plan, has_guest: bool) -> bool:
 
     vertical = facts.vertical
     return vertical.uses_labels and (vertical.test_fraction is not None or "model" in plan.inputs)
-
-
-def _get_content_kind(kind: type[Message]) -> ContentKind:
-    """Return what a message holds.
-
-    A class that overrides ``discloses`` must also override ``content_kind``. Otherwise its content counts as data.
-    """
-    declaring = next(base for base in kind.__mro__ if "discloses" in vars(base))
-    is_declared = any("content_kind" in vars(base) for base in kind.__mro__[: kind.__mro__.index(declaring) + 1])
-    return kind.content_kind if is_declared else "data"
 
 
 def _has_tensors(kind: type[Message]) -> bool:

@@ -33,6 +33,9 @@ class Disclosure(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         small: whether the message has no tensors, whose size would depend on the model, the data or the settings.
         sender_roles: the sending roles.
         content_kind: what the message holds.
+        contents: the things that it carries in this plan, in the words that a sender's owner reads; empty in a
+            statement that was stored without them.
+        is_masked: whether the receiver learns them only as a part of a secure sum.
     """
 
     receiver: str
@@ -46,6 +49,8 @@ class Disclosure(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     small: bool = msgspec.field(default_factory=lambda: True)
     sender_roles: tuple[str, ...] | UnsetType = UNSET
     content_kind: ContentKind | UnsetType = UNSET
+    contents: tuple[str, ...] = ()
+    is_masked: bool = False
 
 
 class StatementFields(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

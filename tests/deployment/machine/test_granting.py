@@ -75,6 +75,24 @@ def test_no_grant_escapes_the_rules(file):
             draft_node_file(file, data, allow)
 
 
+def test_rule_that_only_allows_more_leaves_the_options_working(file):
+    apply(file, ["rows=north.csv", "old=old.csv"], ["bob"])
+    rule = '[[policy.rules]]\nsubmitters = ["ada"]\ndata = ["rows"]\nmin_rows = 3\nallow_open_sums = true\n'
+    file.write_text(file.read_text() + rule)
+    assert draft_node_file(file, ["rows=north.csv"], ["ada"]) == ""
+
+    policy = apply(file, ["new=north.csv"], ["eve"]).policy
+    assert all(policy.grants(data, "eve") for data in ("rows", "old", "new"))
+    assert policy.select("rows", "eve", "fedavg").min_rows == 5
+    assert not policy.grants("old", "ada") and not policy.grants("new", "ada")
+
+
+def test_option_that_would_grant_nothing_beside_rules_is_rejected(file):
+    file.write_text('[[policy.rules]]\nsubmitters = ["ada"]\ndata = ["rows"]\n')
+    with pytest.raises(ConfigError, match="both --data and --allow"):
+        draft_node_file(file, [], ["bob"])
+
+
 @pytest.mark.parametrize(
     "data", ["north.csv", "rows=", "Rows=north.csv", "a=gone.csv", "a=rows.txt", "a=old.csv a=north.csv"]
 )

@@ -36,15 +36,15 @@ def list_warnings(sections):
     [(ANALYSIS, "individual people"), (FEDAVG, "individual people"), (BOOSTING, "guess that person's outcome")],
     ids=["analysis", "fedavg", "boosting"],
 )
-def test_ordinary_plan_warns_only_of_open_sums(tmp_path, text, risk):
+def test_ordinary_plan_warns_only_of_open_sums_and_missing_noise(tmp_path, text, risk):
     overview, folded = review(parse(tmp_path, text.replace("reveal_histograms = true", "")))
     everything = " ".join(flatten(section, details=True) for section in overview + folded)
 
     assert overview[-1].lead.startswith("The hub's operator") and risk in overview[-1].lead
     assert "The promise." in flatten(overview[-1]) and "Ask the submitter" in flatten(overview[-1])
-    assert list_warnings(overview + folded) == []
+    assert list_warnings(overview + folded) == ["No differential privacy"]
     assert [word for word in ("Cox", "bagging", "XGBoost", "20%") if word in everything] == []
-    assert list_warnings(review(parse(tmp_path, text + MEAN))[0]) == ["Open sums"]
+    assert list_warnings(review(parse(tmp_path, text + MEAN))[0]) == ["Open sums", "No differential privacy"]
 
 
 @pytest.mark.parametrize("proposes_trees", [True, False])
@@ -54,7 +54,8 @@ def test_first_screen_says_that_proposed_splits_leave_unmasked(tmp_path, propose
     overview, _ = review(parse(tmp_path, text + SECURE))
 
     (outflow,) = [section for section in overview if section.title == "What leaves this site"]
-    assert ("splits" in outflow.lead) == proposes_trees
+    (unmasked,) = [item for item in outflow.items if item.label == "To the hub, not in a secure sum"]
+    assert any("splits" in point for point in unmasked.points) == proposes_trees
 
 
 def test_first_screen_explains_epsilon(tmp_path):
@@ -128,7 +129,9 @@ def test_submitted_code_has_one_warning_and_no_promise_that_examples_stay(tmp_pa
 
     overview, _ = review(plan)
 
-    assert list_warnings(overview) == ["Submitted code"] and "no network" in flatten(overview[-1])
+    assert list_warnings(overview) == ["Submitted code", "No differential privacy"] and "no network" in flatten(
+        overview[-1]
+    )
     assert "never leave" not in " ".join(statement(plan).threats)
     assert "Examples never leave" in " ".join(statement(parse(tmp_path, FEDAVG)).threats)
 
@@ -150,5 +153,5 @@ def test_first_screen_warns_of_a_language_model_that_only_the_binding_shows(tmp_
     declared = statement(parse(tmp_path, FEDAVG))
 
     overview, _ = split_review(PendingRun("r", "trial", "ada", "chats", "", statement=declared, facts=facts))
-    assert list_warnings(overview) == ["Memorization"]
+    assert list_warnings(overview) == ["Memorization", "No differential privacy"]
     assert "word for word" in flatten(overview[-1]) and "[privacy]" in flatten(overview[-1])

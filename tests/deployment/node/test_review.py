@@ -132,9 +132,9 @@ def test_owner_reads_whether_the_result_waits_for_release(tmp_path: Path, requir
 def test_owner_reads_the_name_and_meaning_of_each_extra_tensor(aggregator, sends_model: bool) -> None:
     facts = make_facts(DataFacts("csv:table.csv", "", 10, (), 0, {}))
     declared = statement(make_plan(clip(1.0) | aggregator, sends_model=sends_model))
-    section = flows.describe_outflow(declared, facts)
+    section = flows.list_outflow(declared, facts, "ada")
 
-    assert section.lead.startswith("This site's model updates and the method's extra tensors") == sends_model
+    assert ("its model update" in flatten(section)) == sends_model
     assert all(f"'{name}' ({extra.meaning})" in flatten(section) for name, extra in EXTRAS.items())
 
 
@@ -188,6 +188,8 @@ async def review_and_run(fed: Federation, text: str, **fields):
     assert (terms.question or request.statement.method) in flatten(sections["who"])
     assert terms.approvers == ("owner",)
     assert terms.epsilon == next((claim.epsilon for claim in request.statement.dp), None)
+
+    sections["list"] = flows.list_outflow(request.statement, request.facts, "ada")
     return request, {key: flatten(section) for key, section in sections.items()}
 
 
@@ -206,14 +208,14 @@ def test_review_states_what_the_run_does(tmp_path: Path) -> None:
 async def check_horizontal(fed: Federation) -> None:
     plain, text = await review_and_run(fed, FEDAVG + MEAN + '[data]\nsource = "sklearn:iris"\nparties = 3\n')
     assert all(words in text["data"] for words in ("120 rows", "table.csv", "age ldl", "sick", "ignores the files"))
-    assert "readable by their receiver" in text["leaves"] and "test examples" in text["leaves"]
+    assert "To the hub, not in a secure sum" in text["list"] and "test examples" in text["leaves"]
     assert "the hub stores the model" in text["audience"]
     assert 'source = "sklearn:iris"' in list_plan_lines(plain)
     assert not any(line.startswith(("format", "non_default", "deadline")) for line in list_plan_lines(plain))
 
     query, text = await review_and_run(fed, 'name = "ages"\n' + ANALYSIS + SECURE)
     assert "Columns of the query  age" in text["data"] and "ldl" not in text["data"] and "sick" not in text["data"]
-    assert "secure aggregation" in text["leaves"] and compare_plans(query)[1] == []
+    assert "To the hub, in a secure sum" in text["list"] and compare_plans(query)[1] == []
 
     private, text = await review_and_run(fed, FEDAVG + SECURE + PRIVACY.format(1.0) + CODEBOOK)
     assert "test examples" not in text["leaves"] and "node-1 and node-2" in text["audience"]
@@ -236,9 +238,9 @@ async def check_others(fed: Federation) -> None:
     assert "ldl" in text["data"] and "age" not in text["data"].partition("table.csv")[2]
     assert "To node-1 (guest)" in text["leaves"] and "histograms" in text["leaves"]
     assert "which rows share a leaf" not in text["leaves"] and "random group" not in text["leaves"]
-    assert text["leaves"].count("which rows are held out") == 1
-    assert "held out for early stopping" in flatten(review_run(request)[2], details=True)
-    assert sum(len(item.points) for item in review_run(request)[2].items if not item.is_detail) <= 7
+    assert text["list"].count("which rows are held out") == 1
+    assert "held out for early stopping" in text["leaves"]
+    assert sum(len(item.points) for item in flows.list_outflow(request.statement, request.facts, "ada").items) <= 7
 
 
 @pytest.mark.slow
@@ -271,7 +273,7 @@ def test_review_of_a_fleet_names_the_devices_and_the_risk_of_collusion(tmp_path:
 
     audience = flatten(flows.describe_audience(declared, facts, "ada"))
 
-    assert ("To devices" in flatten(flows.describe_outflow(declared, facts))) == (role == "gateway")
+    assert ("To devices" in flatten(flows.list_outflow(declared, facts, "ada"))) == (role == "gateway")
     assert ("to every device" in audience) == (role == "gateway")
     assert "this site's data" not in audience
     assert "the helper and a gateway can read every report" in flatten(describe_guarantee(declared, facts))

@@ -26,7 +26,7 @@ from hansa.core.party import Party, broadcast
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy.further_release import FurtherRelease
 from hansa.core.protocol import NOTHING, Aggregation, Role, StageState, Withdraw
-from hansa.core.protocol.role import accept_messages
+from hansa.core.protocol.role import accept_messages, accept_sum
 from hansa.core.tensor import Array
 from hansa.core.terms import Terms, share_of
 from hansa.privacy.event_conversion import equivalent_gaussian_multiplier
@@ -58,11 +58,12 @@ class FurtherSum:
     aggregation: Aggregation[Any, Any]
     terms: Terms
 
-    def extend_roles(self, roles: Mapping[str, Role], task: type[Message]) -> Mapping[str, Role]:
-        """Return the roles ``server`` and ``client`` with the messages of the sum, to which ``task`` invites."""
+    def extend_roles(self, roles: Mapping[str, Role], task: type[Message], summand: str) -> Mapping[str, Role]:
+        """Return the roles ``server`` and ``client`` with the messages of the sum of ``summand``, to which ``task`` invites."""
         client = replace(roles["client"], invitations=(*roles["client"].invitations, task))
         if self._shared_sum is not None:
-            return self._shared_sum.extend_roles({**roles, "client": accept_messages(client, (task,), "server")})
+            client = accept_messages(client, (task,), "server")
+            return self._shared_sum.extend_roles({**roles, "client": client}, summand)
 
         pipeline = self._make_pipeline(self.terms)
         if pipeline.signed:
@@ -70,7 +71,7 @@ class FurtherSum:
 
         return {
             **roles,
-            "server": accept_messages(roles["server"], (*pipeline.messages, Withdraw), "client"),
+            "server": accept_sum(roles["server"], (*pipeline.messages, Withdraw), "client", summand),
             "client": accept_messages(client, (task, *pipeline.answers), "server"),
         }
 

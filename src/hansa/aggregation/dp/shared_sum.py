@@ -20,7 +20,7 @@ from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.core.party import Party
 from hansa.core.pipeline import Pipeline
 from hansa.core.protocol import NOTHING, Aggregation, Role, StageState
-from hansa.core.protocol.role import accept_messages
+from hansa.core.protocol.role import accept_messages, accept_sum
 from hansa.core.tensor import Array
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
@@ -49,12 +49,12 @@ class SharedSum:
         """Return the noise of a sum of ``size`` elements."""
         return NoiseShare(multiplier, size, count_honest_sites(self.sites, self.aggregation), clip_norm)
 
-    def extend_roles(self, roles: Mapping[str, Role]) -> Mapping[str, Role]:
-        """Return the roles ``server`` and ``client`` with the messages of the sums."""
+    def extend_roles(self, roles: Mapping[str, Role], summand: str) -> Mapping[str, Role]:
+        """Return the roles ``server`` and ``client`` with the messages of the sums of ``summand``."""
         client = replace(roles["client"], verifies_signatures_of=("client",))
         return {
             **roles,
-            "server": accept_messages(roles["server"], self._pipeline.messages, "client"),
+            "server": accept_sum(roles["server"], self._pipeline.messages, "client", summand),
             "client": accept_messages(client, self._pipeline.answers, "server"),
         }
 

@@ -63,6 +63,7 @@ class Masked(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.masked/2"
     discloses = "a masked vector, pseudorandom as long as the collusion threshold holds"
+    summand_form = "masked"
     plaintext_form = PlaintextInput
     has_emulated_phases = True
 
@@ -144,6 +145,7 @@ class Remasked(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.remasked/1"
     discloses = Masked.discloses
+    summand_form = "masked"
 
     vector: Tensor
     numbers: bytes

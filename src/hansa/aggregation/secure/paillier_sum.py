@@ -115,6 +115,7 @@ class PaillierCiphertexts(Numbered, frozen=True):
 
     tag = "hansa.encrypted-sum.ciphertexts/1"
     discloses = "an encrypted vector, which the server cannot decrypt unless the key's dealer helps it"
+    summand_form = "masked"
     plaintext_form = PlaintextInput
 
     vector: Tensor

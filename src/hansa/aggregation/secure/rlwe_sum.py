@@ -70,6 +70,7 @@ class Encrypted(Numbered, frozen=True):
 
     tag = "hansa.encrypted-sum.encrypted/1"
     discloses = "an encrypted vector, and encrypted shares of its key, which the server relays and cannot decrypt"
+    summand_form = "masked"
     plaintext_form = PlaintextInput
 
     vector: Tensor

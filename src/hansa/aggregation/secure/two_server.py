@@ -120,6 +120,7 @@ class MaskedShare(Numbered, frozen=True):
 
     tag = "hansa.two-server-sum.share/1"
     discloses = "a masked vector, pseudorandom without the second server's private key"
+    summand_form = "masked"
     plaintext_form = PlaintextInput
 
     vector: Tensor

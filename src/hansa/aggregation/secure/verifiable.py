@@ -117,6 +117,7 @@ class Proven(Numbered, frozen=True):
 
     tag = "hansa.proven-sum.proven/1"
     discloses = "a masked vector, a hiding commitment, and a zero-knowledge proof of the update's norm bounds"
+    summand_form = "masked"
     plaintext_form = PlaintextInput
 
     vector: Tensor

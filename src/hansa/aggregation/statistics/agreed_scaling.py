@@ -35,7 +35,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party, broadcast, get_initial_model
 from hansa.core.patterns.phase import at_least, gather
 from hansa.core.protocol import NOTHING, Aggregation, Numbered, Protocol, Role, Withdraw, get_protocol_facts
-from hansa.core.protocol.role import accept_messages
+from hansa.core.protocol.role import accept_messages, accept_sum
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
@@ -46,6 +46,7 @@ _SAMPLE_SIZE: Final = 30
 _LARGEST: Final = 2.0**40
 """A bound on a site's counts and limbs in a secure sum."""
 _LARGEST_EXACT: Final = 2.0**53
+_MOMENTS: Final = "each numeric column's count, sum and sum of squares"
 
 
 class MomentsTask(Message, frozen=True):
@@ -68,6 +69,7 @@ class SiteMoments(Numbered, frozen=True):
         "the count, sum and sum of squares of each numeric column of the sender's training rows, and whether it has empty"
         " cells; from the first of some peers, their totals"
     )
+    plain_contents = (_MOMENTS,)
 
     moments: Tensor
 
@@ -86,19 +88,20 @@ class ScalingAgreement:
         if not self.protocol.scaling_request.reads_rows:
             return roles
 
-        reports: Sequence[type[Message]] = (SiteMoments,)
         answers: Sequence[type[Message]] = ()
         client = roles["client"]
         if self.aggregation.is_secure:
             summation = make_summation(self.aggregation, self.protocol.terms())
-            reports = summation.messages
+            server = accept_sum(roles["server"], summation.messages, "client", _MOMENTS)
             answers = summation.answers
             client = replace(client, verifies_signatures_of=("client",))
+        else:
+            server = accept_messages(roles["server"], (SiteMoments,), "client")
 
         client = replace(client, invitations=(*client.invitations, MomentsTask))
         return {
             **roles,
-            "server": accept_messages(roles["server"], (*reports, Withdraw), "client"),
+            "server": accept_messages(server, (Withdraw,), "client"),
             "client": accept_messages(client, (MomentsTask, *answers), "server"),
         }
 

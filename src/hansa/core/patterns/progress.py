@@ -35,6 +35,7 @@ class PooledProgress(Progress, frozen=True):
         "a round's progress report, with the sum of the parties' test counts by class, prediction and score bin, to the"
         " owner of the run"
     )
+    plain_contents = ("the test scores' counts by class, over all sites",)
 
     counts: list[float] = []
 
@@ -51,6 +52,7 @@ class AssessedProgress(Progress, frozen=True):
         "the last progress report, with the model's ROC curves, calibration, thresholds and confusion matrix on the"
         " parties' test rows together, to the owner of the run"
     )
+    plain_contents = ("the model's curves and confusion matrix on the test rows",)
 
     details: dict[str, bytes] = {}  # this kind's encoding always has the field
     assessments: list[bytes] = []

@@ -68,6 +68,7 @@ class Progress(Message, frozen=True):
         "a round's averaged metrics, a hash of the model, who was asked and answered, the metrics of each party that was evaluated, and each"
         " contributor's score by a robust rule and credit by the plan's attribution, to the owner of the run"
     )
+    plain_contents = ("progress reports, with any metrics that the run computes and who took part",)
 
     round: int
     metrics: dict[str, float]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Payload
@@ -20,6 +20,10 @@ RowDependence: TypeAlias = Literal["state", "journal", "none"]
 ``journal``: only the steps of an unfinished program, which a restart replays. A new attempt at the run may use other rows.
 ``none``: nothing. A model's weights, for example, are a valid start for training on any rows.
 """
+
+UPDATES: Final = "model updates"
+TEST_METRICS: Final = "the model's metrics on its test rows, and the number of those rows"
+"""Two summands that a privacy statement completes, because the plan's other parts decide what they include."""
 
 
 @dataclass(frozen=True)
@@ -58,6 +62,9 @@ class Role:
             :data:`RowDependence`. The runtimes refuse to continue from that on another version of the data.
         saves_model: whether the field ``params`` of a saved state is the model that the program would return after the
             state's ``round``. A run that ends early then leaves that model.
+        summands: by sending role, what the messages of an aggregation carry to this role, in a few plain words each.
+            Without an entry they carry :data:`UPDATES`.
+        reports: whether the program, if it starts with the run, sends progress reports to the run's owner.
     """
 
     program: Callable[[Party], Coroutine[Any, Any, Any]]
@@ -81,11 +88,18 @@ class Role:
     also_saves: tuple[type[Message], ...] = field(default=(), kw_only=True)
     row_dependence: RowDependence = field(default="state", kw_only=True)
     saves_model: bool = field(default=False, kw_only=True)
+    summands: Mapping[str, tuple[str, ...]] = field(default_factory=dict, kw_only=True)
+    reports: bool = field(default=True, kw_only=True)
 
     @property
     def state_kinds(self) -> tuple[type[Message], ...]:
         """Every class that the program's saved state may have."""
         return self.also_saves if self.saves is None else (self.saves, *self.also_saves)
+
+    def list_summands(self, sender: str) -> tuple[str, ...]:
+        """Return what the role ``sender`` contributes to this role's sums; nothing if it takes part in none."""
+        contributes = any(kind.summand_form and sender in senders for kind, senders in self.receives.items())
+        return self.summands.get(sender, (UPDATES,)) if contributes else ()
 
 
 def find_row_dependence(roles: Collection[Role]) -> RowDependence:
@@ -117,6 +131,12 @@ def accept_messages(role: Role, kinds: Iterable[type[Message]], sender: str) -> 
     """Return a role that also receives some kinds of messages from the role ``sender``."""
     added = {kind: tuple(dict.fromkeys((*role.receives.get(kind, ()), sender))) for kind in kinds}
     return replace(role, receives={**role.receives, **added})
+
+
+def accept_sum(role: Role, kinds: Iterable[type[Message]], sender: str, summand: str) -> Role:
+    """Return a role that also adds up ``summand``, which the role ``sender`` contributes in messages of ``kinds``."""
+    summands = {**role.summands, sender: (*role.list_summands(sender), summand)}
+    return replace(accept_messages(role, kinds, sender), summands=summands)
 
 
 def sent_by(*roles: str, kinds: Iterable[type[Message]]) -> dict[type[Message], tuple[str, ...]]:

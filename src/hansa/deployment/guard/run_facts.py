@@ -192,6 +192,7 @@ class RunFacts(msgspec.Struct, frozen=True):
         differs_from_model: whether a model is on either side of one of the differences in ``budget``.
         is_model_compared: whether the node has compared the rows of the run's model with those of the related run.
         other_sites: the other nodes of the run, and which of them are new to this one.
+        sends_survey: whether the run has a private setup, for which this node sends the hub a survey of its table.
     """
 
     node: str
@@ -224,6 +225,12 @@ class RunFacts(msgspec.Struct, frozen=True):
     is_model_compared: bool = False
     other_trained_run: str = ""
     other_sites: OtherSites = OtherSites()
+    sends_survey: bool = False
+
+    @property
+    def allows_per_site_output(self) -> bool:
+        """Whether the run's policy lets a result show this site's share on its own."""
+        return any(setting.name == "per_site_output" for setting in self.weaker_settings)
 
     @property
     def has_new_data(self) -> bool:
@@ -307,6 +314,7 @@ def collect_facts(
         min_rows=policy.min_rows,
         requires_release=policy.release == "manual" and owns_data,
         risks=risks,
+        sends_survey=owns_data and summary.has_private_setup,
     )
 
 

@@ -21,6 +21,7 @@ from hansa.config.toml import read_toml_text
 from hansa.core.platforms import WINDOWS
 from hansa.data.site.binding import Binding
 from hansa.deployment.guard.policy import ANY, PARTY, Policy
+from hansa.deployment.guard.policy.comparison import list_stricter_settings
 from hansa.deployment.guard.policy.table import is_listed
 from hansa.deployment.machine.settings import BINDING_NAME, NodeSettings, parse, template_node
 from hansa.deployment.worker.data.binding import missing_files, resolve_paths
@@ -57,9 +58,10 @@ def draft_node_file(file: Path, data: Sequence[str], allow: Sequence[str], perso
             if name in persons:
                 _write_person(document["data"][name], binding, persons[name])
 
-    if settings.policy.rules:
-        _require_granted(settings.policy, bindings, allow, file)
-    else:
+    # Options that the rules already satisfy must not widen their grants.
+    has_rules = bool(settings.policy.rules)
+    needs_grants = not (has_rules and _is_granted(settings.policy, bindings, allow))
+    if needs_grants:
         submitters = dict.fromkeys(name for member in allow for name in _list_policy_names(member))
         for setting, names in (("data", list(bindings)), ("submitters", list(submitters))):
             added = [name for name in names if not is_listed(name, getattr(settings.policy, setting))]
@@ -68,7 +70,10 @@ def draft_node_file(file: Path, data: Sequence[str], allow: Sequence[str], perso
                 document["policy"][setting].extend(added)  # for a split table, setdefault returns a copy
 
     edited = tomlkit.dumps(document)
-    return "" if parse(NodeSettings, edited, file) == settings else edited
+    new_settings = parse(NodeSettings, edited, file)
+    if has_rules and needs_grants:
+        _require_safe_grants(new_settings.policy, bindings, allow, file)
+    return "" if new_settings == settings else edited
 
 
 def find_person_columns(
@@ -161,14 +166,27 @@ def _list_policy_names(member: str) -> list[str]:
     return [name, f"operator/{name}"]
 
 
-def _require_granted(policy: Policy, datasets: Collection[str], members: Sequence[str], file: Path) -> None:
-    """Check that a policy with rules needs no edit, because a grant outside its rules would escape their terms."""
+def _is_granted(policy: Policy, datasets: Collection[str], members: Sequence[str]) -> bool:
+    """Return whether each member may use each dataset. If either kind is not given, any that the policy names will do."""
     any_dataset = [name for variant in policy.variants for name in variant.data]
     any_submitter = [name for variant in policy.variants for name in variant.submitters]
 
     for submitters in [_list_policy_names(member) for member in members] or [any_submitter]:
         granted = {data for data in datasets or any_dataset for name in submitters if policy.grants(data, name)}
         if not granted or not granted.issuperset(datasets):
-            raise ConfigError(
-                f"{file} has [[policy.rules]], which --data and --allow do not change; add the grant there"
-            )
+            return False
+    return True
+
+
+def _require_safe_grants(policy: Policy, datasets: Collection[str], members: Sequence[str], file: Path) -> None:
+    """Check that the grants that were added outside a policy's rules take effect, and escape no stricter terms."""
+    stricter = {name for terms in policy.variants for name in list_stricter_settings(policy, terms)}
+    if stricter:
+        raise ConfigError(
+            f"{file} has [[policy.rules]] that set {', '.join(sorted(stricter))}, which a grant by --data or --allow would"
+            " lack; add the grant there"
+        )
+    if not _is_granted(policy, datasets, members):
+        raise ConfigError(
+            f"{file} grants only in [[policy.rules]]; give both --data and --allow, or add the grant there"
+        )

@@ -33,6 +33,7 @@ SKIPPED_LAST_ROUND: Final = {
 }
 """The note of a last round in which a resumed run only evaluates."""
 _TOO_FEW: Final = "too few sites answered the evaluation, and the privacy budget lets each answer only once"
+_SUMMAND: Final = "counts of its test scores by class or sums of its errors, to which noise is added"
 
 
 class NoisedScoresTask(Message, frozen=True):
@@ -76,7 +77,7 @@ class NoisedEvaluator:
 
     def extend_roles(self, roles: Mapping[str, Role]) -> Mapping[str, Role]:
         """Return the roles with the messages of the evaluation."""
-        return self.summation.extend_roles(roles, NoisedScoresTask)
+        return self.summation.extend_roles(roles, NoisedScoresTask, _SUMMAND)
 
     async def assess(self, me: Party, clients: Sequence[str], params: Params) -> Assessment:
         """At the server, evaluate the final model. If that fails, the result says why, and the run still has its model."""

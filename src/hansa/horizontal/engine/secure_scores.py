@@ -38,6 +38,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.pipeline import stages
 from hansa.core.protocol import NOTHING, Aggregation, Withdraw
+from hansa.core.protocol.role import TEST_METRICS
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.errors import DeadlineExpired, MessageRefused, QuorumNotReached
@@ -90,6 +91,11 @@ def can_sum_scores(aggregation: Aggregation[Any, Any]) -> bool:
     from hansa.aggregation.secure.secagg import SecureSum  # it imports cryptography
 
     return any(isinstance(stage, SecureSum) for stage in stages(aggregation))
+
+
+def list_score_summands(aggregation: Aggregation[Any, Any]) -> tuple[str, ...]:
+    """Return what the evaluation adds to a server's :attr:`~hansa.core.protocol.Role.summands`."""
+    return (TEST_METRICS,) if can_sum_scores(aggregation) else ()
 
 
 def offer_sum(task: EvaluateTask, seconds: float) -> EvaluateTask:

@@ -69,6 +69,7 @@ from hansa.core.protocol import (
     Withdraw,
     sent_by,
 )
+from hansa.core.protocol.role import UPDATES
 from hansa.core.rng import Key
 from hansa.core.round_notes import CodedText, RoundSkipped, Topic
 from hansa.core.terms import Drawing, PartyShare, Quorum, Terms, share_of
@@ -95,6 +96,7 @@ from hansa.horizontal.engine.output_model import switch_to_iterate, switch_to_ou
 from hansa.horizontal.engine.refit import DIFFERENCING, add_refit, add_refit_rounds, explain_no_refit
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
 from hansa.horizontal.engine.sampling import Fixed, Sampling, Uniform, Weighted
+from hansa.horizontal.engine.secure_scores import list_score_summands
 from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
 from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 from hansa.privacy import spent
@@ -515,6 +517,7 @@ class Synchronous(ValuesClients):
                 result=Params,
                 saves_model=True,
                 best=make_best_model_getter(self, learner),
+                summands={"client": (UPDATES, *(list_score_summands(aggregation) if scores else ()))},
             ),
             "client": make_client_role(
                 algorithm,

@@ -49,6 +49,7 @@ _SIZES: Final = "@shared noise/sizes"
 """The entry of a client's state with its own number of examples and the announced mean, both as in its first round."""
 _MULTIPLIER_MARGIN: Final = 1.001
 """The server announces slightly more noise than it has calibrated, because a site's accountant may round differently."""
+_SUMMAND: Final = "the clipped gradients of each training step, with its share of the noise"
 
 
 class StepSchedule(Message, frozen=True):
@@ -102,7 +103,7 @@ class SharedSteps:
     def extend_roles(self, roles: Mapping[str, Role]) -> Mapping[str, Role]:
         """Return the roles with the messages of the steps."""
         client = accept_messages(roles["client"], (StepSchedule, StepResult, StepsAbandoned), "server")
-        return self.sums.extend_roles({**roles, "client": client})
+        return self.sums.extend_roles({**roles, "client": client}, _SUMMAND)
 
     async def serve(self, me: Party, round: int, params: Params) -> Party:
         """Run the server's side, once the clients are invited. Return the view in which it must collect their updates.

@@ -56,6 +56,7 @@ class OwnTrees(Numbered, frozen=True):
         "trees grown on one party's rows alone: split features and leaf values,"
         " with the learner's minimum of rows per leaf"
     )
+    plain_contents = ("whole trees grown on its rows alone",)
 
     trees: Params
 

@@ -36,6 +36,7 @@ class TreeRules(Numbered, frozen=True):
 
     tag = "hansa.tree-rules/1"
     discloses = "one party's min_rows, and whether its rules have changed its sums or trees"
+    plain_contents = ("its min_rows, and whether that rule has changed its sums or trees",)
 
     min_rows: int
     is_altered: bool

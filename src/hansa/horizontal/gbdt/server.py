@@ -55,6 +55,7 @@ from hansa.horizontal.engine.evaluation import (
 from hansa.horizontal.engine.local_baselines import restrict_to_trees, share_additive_start
 from hansa.horizontal.engine.noised_evaluation import SKIPPED_LAST_ROUND, NoisedEvaluator
 from hansa.horizontal.engine.refit import DIFFERENCING, add_refit, add_refit_rounds, explain_no_refit
+from hansa.horizontal.engine.secure_scores import list_score_summands
 from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
 from hansa.horizontal.gbdt import compact, single_answers
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, gather_trees
@@ -597,6 +598,7 @@ class FederatedGBDT(ValuesClients):
                 result=Params,
                 saves_model=True,
                 best=make_best_model_getter(self, learner),
+                summands={"client": _list_summands(requests, aggregation, has_noise=noise is not None)},
             ),
             "client": Role(
                 client,
@@ -645,6 +647,28 @@ class FederatedGBDT(ValuesClients):
         if learner.loss == "absolute_error":
             return (BinTask, LeafTask, MedianTask, EvaluateTask)
         return (BinTask, LeafTask, EvaluateTask)
+
+
+def _list_summands(
+    requests: Collection[type[Message]], aggregation: Aggregation[Any, Any], *, has_noise: bool
+) -> tuple[str, ...]:
+    """Return what a client that accepts these requests adds to the server's sums."""
+    leaf_sums = "histograms of its rows and their gradients, for each leaf and feature"
+    if has_noise:
+        leaf_sums = "sums of its gradients for each leaf, with noise"
+
+    by_request: dict[type[Message], tuple[str, ...]] = {
+        RangeTask: ("each feature's range in the codebook",),
+        BinTask: ("counts of its rows below thresholds on each feature, and its classes' counts or its target's sums",),
+        ProposalTask: (
+            "sums of its gradients in bands of each feature and in proposed leaves, and its validation loss",
+        ),
+        LeafTask: (leaf_sums,),
+        MedianTask: ("counts of each leaf's residuals",),
+        EvaluateTask: list_score_summands(aggregation),
+        TreeTask: (),
+    }
+    return tuple(summand for request in requests for summand in by_request[request])
 
 
 def _can_propose_trees(learner: object) -> bool:

@@ -43,7 +43,7 @@ from hansa.horizontal.engine.client import TrainTask, answers_once, make_client_
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation, check_stop, make_best_model_getter
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
-from hansa.horizontal.engine.secure_scores import can_sum_scores
+from hansa.horizontal.engine.secure_scores import can_sum_scores, list_score_summands
 from hansa.horizontal.engine.server import serve
 from hansa.horizontal.hierarchical.edge_tree import SERVER, EdgeTree, build_balanced_tree, build_named_tree
 from hansa.horizontal.hierarchical.latency import add_latency_probing, assign_edges, describe_regions, gather_links
@@ -406,6 +406,7 @@ class Hierarchical(Protocol):
                 result=Params,
                 saves_model=True,
                 best=make_best_model_getter(central, learner),
+                summands={"client": list_score_summands(aggregation)},
             )
         }
         for name in tree.depths:

@@ -24,6 +24,8 @@ from hansa.vertical.engine.receive import expect_from_each
 
 _SCALE: Final = 2.0**32
 """The scale of the 64-bit fixed-point encoding of scores."""
+ROW_OUTPUTS: Final = "for each scored row, the output of its part of the model"
+"""How an owner's review names a host's scores, embeddings or sides of splits, between which the model decides."""
 
 
 class MaskKey(Numbered, frozen=True):
@@ -41,6 +43,7 @@ class HostScores(Numbered, frozen=True):
 
     tag = "hansa.host-scores/1"
     discloses = "with one host, its partial score or embedding of each row; with several hosts, only the sum of these"
+    plain_contents = (ROW_OUTPUTS,)
 
     scores: Tensor
 

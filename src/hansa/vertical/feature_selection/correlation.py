@@ -88,6 +88,7 @@ class EncryptedColumns(Message, frozen=True):
     tag = "hansa.joint-correlation.columns/1"
     discloses = "the sender's number of features; only the sender can decrypt their values"
     content_kind = "sizes"
+    plain_contents = ("its features, encrypted",)
 
     key: list[bytes]
     columns: int
@@ -100,6 +101,7 @@ class MaskedProducts(Message, frozen=True):
     tag = "hansa.joint-correlation.products/1"
     discloses = "the sender's number of features; the inner products are masked"
     content_kind = "sizes"
+    plain_contents = ("products of its features with the encrypted ones, masked",)
 
     values: Tensor
 
@@ -125,6 +127,7 @@ class HostProducts(Message, frozen=True):
 
     tag = "hansa.joint-correlation.host/1"
     discloses = "the correlations of a host's features with all parties' features"
+    plain_contents = ("the correlations of its features with all parties' features",)
 
     own: Tensor
     masks: list[bytes]
@@ -294,8 +297,9 @@ class JointCorrelation(Protocol):
             ),
             "host": Role(
                 needed(host),
-                alignment_messages.HOST | HOST | weight_messages,
+                self.align.omit_unsent(alignment_messages.HOST) | HOST | weight_messages,
                 starts=True,
+                reports=False,
                 multi_party=True,
                 owns_data=True,
                 peers=True,

@@ -327,8 +327,9 @@ class InformationValue(Protocol):
             "guest": Role(guest, guest_receives, starts=True, owns_data=True, result=AllEvidence),
             "host": Role(
                 needed(host),
-                alignment_messages.HOST | HOST,
+                self.align.omit_unsent(alignment_messages.HOST) | HOST,
                 starts=True,
+                reports=False,
                 multi_party=True,
                 owns_data=True,
                 peers=True,

@@ -240,7 +240,7 @@ class FeatureSelection(Protocol):
             | checkpoint.GUEST
         )
         host_receives = (
-            alignment_messages.HOST
+            self.align.omit_unsent(alignment_messages.HOST)
             | information_value.HOST
             | joint_correlation.HOST
             | sent_by("guest", kinds=(Kept,))
@@ -255,6 +255,7 @@ class FeatureSelection(Protocol):
                 needed(owner),
                 host_receives,
                 starts=True,
+                reports=False,
                 multi_party=True,
                 owns_data=True,
                 peers=True,

@@ -52,7 +52,7 @@ from hansa.vertical.engine.aligned_labels import randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.assessment import assess_at_guest
 from hansa.vertical.engine.label_dp import list_label_claims
-from hansa.vertical.engine.masked_scores import aggregate_scores
+from hansa.vertical.engine.masked_scores import ROW_OUTPUTS, aggregate_scores
 from hansa.vertical.engine.metrics import Targets, check_guest_metrics, compute_metrics
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.engine.training_schema import TrainedOn
@@ -103,6 +103,7 @@ class SplitSides(Numbered, frozen=True):
 
     tag = "hansa.split-sides/1"
     discloses = "the direction of each row at every split of a host"
+    plain_contents = (ROW_OUTPUTS,)
 
     left: Tensor
 
@@ -222,6 +223,7 @@ class JointPrediction(Protocol):
                 needed(host),
                 to_host,
                 starts=True,
+                reports=False,
                 multi_party=True,
                 owns_data=True,
                 peers=True,

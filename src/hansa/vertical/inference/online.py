@@ -185,7 +185,9 @@ class OnlinePrediction(ReviewsIds, Protocol):
         to_host = sent_by("guest", kinds=(Question,)) | sent_by("host", kinds=(masked_scores.MaskKey,))
         return {
             "guest": Role(guest, to_guest, starts=True, owns_data=True, result=Predictions),
-            "host": Role(needed(host), to_host, starts=True, multi_party=True, owns_data=True, peers=True),
+            "host": Role(
+                needed(host), to_host, starts=True, reports=False, multi_party=True, owns_data=True, peers=True
+            ),
         }
 
 

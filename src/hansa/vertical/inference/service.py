@@ -246,6 +246,7 @@ class PredictionService(Protocol):
                 needed(host),
                 alignment_messages.HOST_WITHOUT_SPLIT | to_host,
                 starts=True,
+                reports=False,
                 multi_party=True,
                 owns_data=True,
                 peers=True,

@@ -57,6 +57,7 @@ class WeightSummary(Message, frozen=True):
 
     tag = "hansa.regression-summary/1"
     discloses = "the L1 and L2 norms of a host's weights, the norm of their last change, and its part of the intercept"
+    plain_contents = ("the norms of its coefficients, and its part of the intercept",)
 
     sums: Tensor
 
@@ -66,6 +67,7 @@ class FitReport(Message, frozen=True):
 
     tag = "hansa.regression-report/1"
     discloses = "the standard deviation of real targets; the run's notes"
+    plain_contents = ("the run's notes, and the standard deviation of a numeric target",)
 
     converged: bool
     notes: list[str]

@@ -55,6 +55,7 @@ class GateTask(Numbered, frozen=True):
 
     tag = "hansa.gate-task/1"
     discloses = "the number of rows in a batch, or the number of weights and of epochs so far"
+    plain_contents = ("the numbers of rows and features, and the training's settings",)
 
     gate: Gate
     shape: list[int]

@@ -90,6 +90,7 @@ class NextPoint(Numbered, frozen=True):
 
     tag = "hansa.next-point/1"
     discloses = "functions of the inner products of all parties' gradients, and whether training has converged"
+    plain_contents = ("the coefficients of each step, which give the inner products of the gradients",)
 
     coefficients: Tensor
     is_optimal: bool

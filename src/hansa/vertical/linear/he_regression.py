@@ -316,7 +316,7 @@ class VerticalRegression(Protocol):
         )
         to_host = (
             checkpoint.HOST
-            | alignment_messages.HOST
+            | self.align.omit_unsent(alignment_messages.HOST)
             | masked_scores.HOST
             | sent_by("host", kinds=(EncryptedParts,))
             | conclusion.HOST

@@ -6,9 +6,14 @@ The *online* phase uses it to train on secret shares; :mod:`hansa.vertical.linea
 
 from __future__ import annotations
 
+from typing import Final
+
 from hansa.core.message import Message
 from hansa.core.protocol import Numbered
 from hansa.core.tensor import Tensor
+
+_MASKED: Final = "its features and the training's intermediate values, masked"
+_COEFFICIENTS: Final = "shares from which the receiver learns its own coefficients"
 
 
 class OwnColumns(Message, frozen=True, omit_defaults=True):
@@ -24,6 +29,9 @@ class OwnColumns(Message, frozen=True, omit_defaults=True):
     discloses = (
         "a party's number of features, one eigenvalue that measures their correlation and tails and, from the guest, the ratio of"
         " the largest row weight or exposure to the mean"
+    )
+    plain_contents = (
+        "its number of features, and any figures on their correlation and row weights that the step size needs",
     )
 
     count: int
@@ -45,6 +53,7 @@ class DealerTask(Numbered, frozen=True, omit_defaults=True):
     discloses = (
         "the number of aligned rows, each party's number of features, the learning rate, and whether rows have weights"
     )
+    plain_contents = ("the numbers of rows and features, and the training's settings",)
 
     rows: int
     columns: list[int]
@@ -112,6 +121,7 @@ class HiddenColumns(SharedNumbers, frozen=True):
     tag = "hansa.shared-regression.matrix/1"
     discloses = "the number of rows and features; the values are masked"
     content_kind = "sizes"
+    plain_contents = (_MASKED,)
 
 
 class HiddenWeights(SharedNumbers, frozen=True):
@@ -135,6 +145,7 @@ class HiddenResiduals(SharedNumbers, frozen=True):
 
     tag = "hansa.shared-regression.residuals/1"
     discloses = "masked shares; in Poisson regression, also whether a prediction is out of range, which aborts the run"
+    plain_contents = (_MASKED,)
 
 
 class WeightedResiduals(SharedNumbers, frozen=True):
@@ -174,6 +185,7 @@ class FinalWeights(SharedNumbers, frozen=True):
 
     tag = "hansa.shared-regression.final/1"
     discloses = "together with the other shares, the weights of the receiver's own features"
+    plain_contents = (_COEFFICIENTS,)
 
 
 class FinalStatistics(SharedNumbers, frozen=True):
@@ -183,6 +195,7 @@ class FinalStatistics(SharedNumbers, frozen=True):
     discloses = (
         "together with the other shares, the change of the receiver's weights over the last quarter of the epochs"
     )
+    plain_contents = (_COEFFICIENTS,)
 
 
 class GradientProductShares(SharedNumbers, frozen=True):
@@ -193,3 +206,4 @@ class GradientProductShares(SharedNumbers, frozen=True):
         "together with the other shares, the inner products of the gradients of all weights, which determine them up"
         " to a rotation"
     )
+    plain_contents = ("shares from which the receiver learns the inner products of the gradients",)

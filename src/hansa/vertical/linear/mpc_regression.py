@@ -414,7 +414,9 @@ class MPCRegression(ValuesHosts):
 
         to_guest = checkpoint.GUEST | alignment_messages.GUEST | masked_scores.GUEST | conclusion.GUEST
         to_guest |= sent_by("host", kinds=tuple(online_messages))
-        to_host = checkpoint.HOST | alignment_messages.HOST | masked_scores.HOST | conclusion.HOST
+        to_host = (
+            checkpoint.HOST | self.align.omit_unsent(alignment_messages.HOST) | masked_scores.HOST | conclusion.HOST
+        )
         to_host |= sent_by("guest", "host", kinds=tuple(online_messages))
         if self.infers_classes:
             to_host |= sent_by("guest", kinds=(ClassCount,))
@@ -425,9 +427,10 @@ class MPCRegression(ValuesHosts):
 
         tasks: tuple[type[Message], ...] = (DealerTask,)
         dealt: tuple[type[Message], ...] = (DealtNumbers,)
-        if self._uses_gates:
+        if self._uses_gates and self.learning_rate is None and not self.l1:  # only then can it take BFGS steps
             to_guest |= sent_by("host", kinds=(GradientProductShares,))
             to_host |= sent_by("guest", kinds=(NextPoint,))
+        if self._uses_gates:
             tasks += (GateTask,)
             dealt += (GateRandomness,)
 
@@ -445,6 +448,7 @@ class MPCRegression(ValuesHosts):
                 needed(owner),
                 to_host,
                 starts=True,
+                reports=False,
                 multi_party=True,
                 owns_data=True,
                 peers=True,

@@ -28,8 +28,8 @@ GUEST: Final = intersection.GUEST | shared_split.GUEST
 HOST: Final = intersection.HOST | shared_split.HOST
 """The messages that a host receives in :func:`common_rows`."""
 GUEST_WITHOUT_SPLIT: Final = intersection.GUEST | sent_by("host", kinds=(SameRows,))
-HOST_WITHOUT_SPLIT: Final = intersection.HOST | sent_by("guest", kinds=(SameRows,))
-"""The messages that a host receives with ``splits=False``, when no party learns which rows are test rows."""
+HOST_WITHOUT_SPLIT: Final = PSI().omit_unsent(intersection.HOST) | sent_by("guest", kinds=(SameRows,))
+"""The messages that a host receives with ``splits=False``, when no party learns which rows are test rows, or repeated."""
 
 
 async def common_rows(

@@ -34,6 +34,7 @@ from hansa.errors import MalformedMessage, MissingExtra
 from hansa.vertical.engine.receive import expect
 from hansa.vertical.psi.byte_rows import argsort_bytes, match_rows
 from hansa.vertical.psi.ids import derive_permutation
+from hansa.vertical.psi.messages import BLINDED_IDS
 
 _MAX_IDS: Final = 1 << 30
 """The bound on the guest's set size; more ids would need wider bin indices."""
@@ -52,6 +53,7 @@ class Offer(Message, frozen=True):
     tag = "hansa.transfer-offer/1"
     discloses = "how many ids the guest has"
     content_kind = "sizes"
+    plain_contents = (BLINDED_IDS,)
 
     ids: int
     point: bytes
@@ -78,6 +80,7 @@ class Asked(Message, frozen=True):
     tag = "hansa.transfer-asked/1"
     discloses = "only its size: the content is pseudorandom"
     content_kind = "sizes"
+    plain_contents = (BLINDED_IDS,)
 
     part: int
     bits: Tensor

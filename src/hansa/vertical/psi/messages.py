@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor
+
+BLINDED_IDS: Final = "its IDs in a blinded form, and their number"
+"""How an owner's review names the messages with which any method of PSI compares IDs."""
 
 
 class Blinded(Message, frozen=True):
@@ -18,6 +23,7 @@ class Blinded(Message, frozen=True):
     tag = "hansa.blinded/1"
     discloses = "how many ids a party has; the blinded ids are pseudorandom"
     content_kind = "sizes"
+    plain_contents = (BLINDED_IDS,)
 
     owner: str
     part: int
@@ -31,6 +37,7 @@ class BlindedX25519(Blinded, frozen=True):
     tag = "hansa.blinded-x25519/1"
     discloses = "how many ids a party has; the blinded ids are pseudorandom"
     content_kind = "sizes"
+    plain_contents = (BLINDED_IDS,)
 
 
 class Common(Message, frozen=True):
@@ -65,5 +72,6 @@ class ListSize(Message, frozen=True):
     tag = "hansa.list-size/1"
     discloses = "how many ids a party has"
     content_kind = "sizes"
+    plain_contents = (BLINDED_IDS,)
 
     ids: int

@@ -30,6 +30,7 @@ from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
+from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import (
@@ -239,6 +240,11 @@ class PSI(ReviewsIds, Protocol):
             vertical=VerticalFacts(uses_labels=False, review_ids=self.review_ids),
         )
 
+    def omit_unsent(self, receives: Mapping[type[Message], tuple[str, ...]]) -> dict[type[Message], tuple[str, ...]]:
+        """Return a host's messages without those that these settings rule out, so that no review lists them."""
+        unsent = () if self.duplicates == "guest" else (RowCounts,)
+        return {kind: senders for kind, senders in receives.items() if kind not in unsent}
+
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def program(me: Party) -> Alignment:
             alignment = await resume_checkpoint(me, Alignment, self.deadline)
@@ -265,7 +271,7 @@ class PSI(ReviewsIds, Protocol):
             return await save_checkpoint(me, alignment)
 
         guest_receives = checkpoint.GUEST | GUEST
-        host_receives = checkpoint.HOST | HOST
+        host_receives = checkpoint.HOST | self.omit_unsent(HOST)
         if self.split is not None:
             guest_receives |= shared_split.GUEST
             host_receives |= shared_split.HOST
@@ -277,6 +283,7 @@ class PSI(ReviewsIds, Protocol):
                 needed(program),
                 host_receives,
                 starts=True,
+                reports=False,
                 multi_party=True,
                 owns_data=True,
                 peers=True,

@@ -31,6 +31,7 @@ class RowCounts(Message, frozen=True):
 
     tag = "hansa.row-counts/1"
     discloses = "how many rows the guest has of each shared person"
+    plain_contents = ("how many rows it has of each shared person",)
 
     counts: Tensor | None
 

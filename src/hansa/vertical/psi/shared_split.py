@@ -38,6 +38,8 @@ from hansa.vertical.engine.split import (
 from hansa.vertical.engine.training_schema import get_selection
 
 _MAX_DEVIATIONS: Final = 4
+HELD_OUT: Final = "which rows are held out, which can reveal the latest rows, the rows of one group or person, and the classes' shares"
+"""How an owner's review names the messages with which the parties agree on their test and validation rows."""
 
 
 class SameRows(Message, frozen=True):
@@ -58,6 +60,7 @@ class SplitRows(SameRows, frozen=True):
         "which aligned rows are held out: with split_by, the latest rows or whole groups; with stratify, rows that have"
         " the class shares of the intersection; with person, whole persons, also as a host's proposal"
     )
+    plain_contents = (HELD_OUT,)
 
     is_test: Tensor
 
@@ -67,6 +70,7 @@ class PersonRows(SplitRows, frozen=True):
 
     tag = "hansa.person-rows/1"
     discloses = SplitRows.discloses
+    plain_contents = (HELD_OUT,)
 
 
 GUEST: Final = sent_by("host", kinds=(SameRows, SplitRows, PersonRows))

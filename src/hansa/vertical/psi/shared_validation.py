@@ -21,6 +21,7 @@ from hansa.errors import MessageError
 from hansa.vertical.engine.aligned_rows import Alignment
 from hansa.vertical.engine.receive import expect
 from hansa.vertical.engine.row_keys import are_dependent, choose_validation_rows
+from hansa.vertical.psi.shared_split import HELD_OUT
 
 
 class ValidationMask(Message, frozen=True):
@@ -28,6 +29,7 @@ class ValidationMask(Message, frozen=True):
 
     tag = "hansa.validation-mask/1"
     discloses = "which training rows are held out for early stopping: the latest rows, or whole groups or persons"
+    plain_contents = (HELD_OUT,)
 
     is_validation: Tensor | None
 

@@ -50,6 +50,7 @@ from hansa.vertical.psi.byte_rows import argsort_bytes, as_byte_strings, match_r
 from hansa.vertical.psi.ecdh import POINT_BYTES, TAG_BYTES, split_batches
 from hansa.vertical.psi.id_review import ReviewsIds
 from hansa.vertical.psi.ids import check_key, deduplicate, hash_ids
+from hansa.vertical.psi.messages import BLINDED_IDS
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The guest learns the size of each host's set and, in each later run, which of its own ids"
@@ -77,6 +78,7 @@ class ListedIds(Message, frozen=True):
     tag = "hansa.listed-ids/1"
     discloses = "how many ids a host has; the blinded ids are pseudorandom"
     content_kind = "sizes"
+    plain_contents = (BLINDED_IDS,)
 
     part: int
     parts: int
@@ -216,7 +218,14 @@ class UnbalancedPSI(ReviewsIds, Protocol):
                 result=IdLists,
             ),
             "host": Role(
-                needed(host), checkpoint.HOST, starts=True, multi_party=True, owns_data=True, saves=IdKey, result=IdKey
+                needed(host),
+                checkpoint.HOST,
+                starts=True,
+                reports=False,
+                multi_party=True,
+                owns_data=True,
+                saves=IdKey,
+                result=IdKey,
             ),
         }
 

@@ -17,6 +17,7 @@ class HostColumns(Message, frozen=True):
 
     tag = "hansa.host-columns/2"
     discloses = "the number of a host's features, which are categorical, and which of their bins are non-empty"
+    plain_contents = ("its number of features, which are categorical, and which of their bins have rows",)
 
     categorical: Tensor
     filled: Tensor
@@ -37,6 +38,7 @@ class Derivatives(Next, frozen=True):
 
     tag = "hansa.derivatives/1"
     discloses = "which rows are sampled for the next tree; only the guest can read their gradients and Hessians"
+    plain_contents = ("which rows each tree uses, and their gradients, encrypted",)
 
     key: list[bytes]
     rows: Tensor
@@ -77,6 +79,7 @@ class Leaves(Order, frozen=True):
 
     tag = "hansa.leaves/1"
     discloses = "which rows share a leaf"
+    plain_contents = ("the splits on the receiver's features, and which rows share a leaf",)
 
     rows: Tensor
     ends: Tensor
@@ -94,6 +97,7 @@ class HostSplits(Order, frozen=True):
 
     tag = "hansa.host-splits/1"
     discloses = "the splits on the receiving host's features, and the rows of each node that is split"
+    plain_contents = ("the splits on the receiver's features, and which rows share a leaf",)
 
     places: Tensor
     columns: Tensor
@@ -123,6 +127,7 @@ class BinSums(Numbered, frozen=True):
 
     tag = "hansa.bin-sums/1"
     discloses = "the histograms of a host's features: per leaf and bin, the row count and the gradient and Hessian sums"
+    plain_contents = ("histograms of its features: the rows and gradients in each leaf and bin",)
 
     counts: Tensor
     values: Tensor
@@ -139,5 +144,6 @@ class Sides(Numbered, frozen=True):
 
     tag = "hansa.sides/1"
     discloses = "the direction of each row of a node at a host's split"
+    plain_contents = ("which way each row goes at its splits",)
 
     left: Tensor

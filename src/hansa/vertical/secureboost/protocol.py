@@ -320,8 +320,9 @@ class SecureBoost(ValuesHosts):
             ),
             "host": Role(
                 needed(host),
-                alignment_messages.HOST | from_guest,
+                self.align.omit_unsent(alignment_messages.HOST) | from_guest,
                 starts=True,
+                reports=False,
                 multi_party=True,
                 owns_data=True,
                 peers=True,

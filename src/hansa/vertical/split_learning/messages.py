@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from hansa.core.protocol import Numbered
 from hansa.core.tensor import Tensor
+from hansa.vertical.engine.masked_scores import ROW_OUTPUTS
 
 
 class Representation(Numbered, frozen=True):
@@ -11,6 +12,7 @@ class Representation(Numbered, frozen=True):
 
     tag = "hansa.representation/1"
     discloses = "an embedding of each aligned row, which can reveal much of the host's features"
+    plain_contents = (ROW_OUTPUTS,)
 
     values: Tensor
 

@@ -422,7 +422,7 @@ class SplitLearning(ValuesHosts):
             return await _train(self, me)
 
         guest_receives = checkpoint.GUEST | alignment_messages.GUEST
-        host_receives = checkpoint.HOST | alignment_messages.HOST
+        host_receives = checkpoint.HOST | self.align.omit_unsent(alignment_messages.HOST)
         if self.secure_sum:
             guest_receives |= masked_scores.GUEST
             host_receives |= masked_scores.HOST

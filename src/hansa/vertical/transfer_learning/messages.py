@@ -12,6 +12,7 @@ class HostOutline(Message, frozen=True):
 
     tag = "hansa.transfer.host-outline/1"
     discloses = "the host's number of features, whether it has labels, and digests of its features' names"
+    plain_contents = ("its number of features, digests of their names, and whether it has labels",)
 
     features: int
     has_labels: bool
@@ -23,6 +24,7 @@ class GuestOutline(Message, frozen=True):
 
     tag = "hansa.transfer.guest-outline/1"
     discloses = "the names of the classes, and which of the host's feature names the guest has too"
+    plain_contents = ("the names of its classes, and which of the receiver's feature names it has too",)
 
     classes: list[str]
     names: list[bytes]
@@ -47,6 +49,7 @@ class SharedModel(Message, frozen=True):
 
     tag = "hansa.transfer.shared-model/1"
     discloses = "the class frequencies and a regression on the shared features, over all of the guest's training rows"
+    plain_contents = ("its classes' frequencies, and a regression on the features that both have",)
 
     weights: Tensor
     dispersion: float
@@ -63,6 +66,7 @@ class EncryptedRepresentations(Numbered, frozen=True):
     tag = "hansa.transfer.representations/1"
     discloses = "nothing: a public key, and ciphertexts that only the sender can decrypt"
     content_kind = "control"
+    plain_contents = ("its labels, predictions and shared features, encrypted",)
 
     key: list[bytes]
     values: Tensor
@@ -74,6 +78,7 @@ class HiddenSums(Numbered, frozen=True):
     tag = "hansa.transfer.hidden-sums/1"
     discloses = "nothing: the sums are masked"
     content_kind = "control"
+    plain_contents = ("sums of its features times the encrypted values, masked",)
 
     values: Tensor
 
@@ -86,6 +91,9 @@ class DecryptedSums(Numbered, frozen=True):
         "to the host, the correlation of features of the same name, and the sums of its features times the guest's labels"
         " and predictions"
     )
+    plain_contents = (
+        "the sums of the receiver's features times its labels and predictions, and the correlations of shared features",
+    )
 
     values: Tensor
 
@@ -95,5 +103,6 @@ class HostScores(Message, frozen=True):
 
     tag = "hansa.transfer.scores/1"
     discloses = "a score of the host's model for each test row, to the guest"
+    plain_contents = ("its model's score of each test row",)
 
     values: Tensor

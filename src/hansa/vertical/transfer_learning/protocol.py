@@ -203,8 +203,9 @@ class TransferLearning(Protocol):
             ),
             "host": Role(
                 needed(program),
-                checkpoint.HOST | alignment_messages.HOST | sent_by("guest", kinds=to_host),
+                checkpoint.HOST | self.align.omit_unsent(alignment_messages.HOST) | sent_by("guest", kinds=to_host),
                 starts=True,
+                reports=False,
                 multi_party=True,
                 owns_data=True,
                 saves=TransferPart,

@@ -82,6 +82,12 @@ def list_relaxed_settings(old: Policy, new: Policy) -> list[str]:
     return sorted(relaxed)
 
 
+def list_stricter_settings(policy: Policy, terms: Policy) -> list[str]:
+    """Return the settings in which the ``terms`` of one of a policy's rules allow less than ``[policy]`` itself."""
+    relaxed = list_relaxed_settings(terms, replace(policy, rules=()))
+    return [name for name in relaxed if name not in ("submitters", "data", "rules")]
+
+
 def _pair_terms(old: Policy, new: Policy) -> Iterator[tuple[Policy, Policy]]:
     """Yield the terms of each run under both policies, since an added, removed or moved rule changes which apply."""
     yield old, new

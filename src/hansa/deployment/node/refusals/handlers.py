@@ -176,7 +176,8 @@ def _draft_change(file: Path, offer: Offer, plan: Described, node: str) -> tuple
     new = parse(NodeSettings, edited, file)
     relaxed = list_relaxed_settings(old.policy, new.policy)
     effects = [each.risk for name, each in list_declarations(Policy).items() if name in relaxed and each.risk]
-    if new.bundles.enabled and not old.bundles.enabled:
+    enables_bundles = new.bundles.enabled and not old.bundles.enabled
+    if enables_bundles:
         confinement = new.bundles.describe_confinement().removesuffix(".")
         effects.append(
             f"every submitter whom you allow can send code, and new code waits for your review. {confinement}"
@@ -185,7 +186,7 @@ def _draft_change(file: Path, offer: Offer, plan: Described, node: str) -> tuple
         effects.append("such runs can start without your approval, because approval is automatic")
 
     digest = hashlib.sha256(f"{text}\0{edited}".encode()).hexdigest()
-    return ProposedChange(_diff_texts(text, edited), tuple(effects), digest), edited
+    return ProposedChange(_diff_texts(text, edited), tuple(effects), digest, enables_bundles), edited
 
 
 def _diff_texts(text: str, edited: str) -> tuple[str, ...]:

@@ -15,11 +15,13 @@ class ProposedChange(msgspec.Struct, frozen=True):
         diff: the changed lines, each after "+" or "-", below the number of the first.
         effects: what else the edit allows, as clauses.
         digest: identifies the file before and after the edit.
+        enables_bundles: whether it allows code bundles, which is a setting of the whole node.
     """
 
     diff: tuple[str, ...]
     effects: tuple[str, ...]
     digest: str
+    enables_bundles: bool = False
 
 
 class RefusedRun(msgspec.Struct, frozen=True):

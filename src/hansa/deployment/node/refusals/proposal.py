@@ -22,7 +22,7 @@ from tomlkit.exceptions import TOMLKitError
 from hansa.config import registry
 from hansa.deployment.bundles.admission import explain_disabled
 from hansa.deployment.guard.offer_checks import list_offer_obstacles, list_policy_obstacles, select_policy
-from hansa.deployment.guard.policy.comparison import list_relaxed_settings
+from hansa.deployment.guard.policy.comparison import list_stricter_settings
 from hansa.deployment.guard.policy.table import ANY, STABLE, Policy, abbreviate, is_listed
 from hansa.deployment.identity.coordinator_names import to_policy_name
 from hansa.deployment.machine.settings import BINDING_NAME, NodeSettings, parse
@@ -109,7 +109,7 @@ def _require_no_stricter_rule(policy: Policy, offer: Offer) -> None:
         if not (is_listed(offer.data, rule.data) or is_listed(offer.submitter, rule.submitters)):
             continue
 
-        stricter = [name for name in list_relaxed_settings(terms, replace(policy, rules=())) if name not in _GRANTS]
+        stricter = list_stricter_settings(policy, terms)
         if stricter:
             raise ConfigError(
                 f"{_BY_HAND}: a rule for this dataset or submitter sets {', '.join(stricter)}, which a new rule would lack"

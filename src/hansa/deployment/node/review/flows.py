@@ -1,35 +1,33 @@
 """What leaves this node and who sees it, from the protocol's declared messages and the run's placement.
 
-This builds two sections of the review that an owner reads before approving a run: :func:`describe_outflow` and
-:func:`describe_audience`. Their inputs are the plan's privacy ``Statement``, which has a ``Disclosure`` for each message
-class and receiving role, and the ``RunFacts``, which say on which machines each role runs.
+This builds the parts of the review that an owner reads before approving a run: the list on the first screen
+(:func:`list_outflow`), and the sections :func:`describe_outflow` and :func:`describe_audience`. Their inputs are the plan's
+privacy ``Statement``, which has a ``Disclosure`` for each message class and receiving role, and the ``RunFacts``, which say
+on which machines each role runs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
-
-from msgspec.structs import replace
 
 from hansa.config.checkpoints.names import is_pinned
 from hansa.core.initial_model import SCHEME
 from hansa.core.protocol import OBSERVER
 from hansa.deployment.guard.run_facts import RunFacts
 from hansa.deployment.identity.names import HUB
-from hansa.deployment.node.review.disclosure_texts import is_prominent, summarize_disclosures
 from hansa.deployment.node.review.model import Item, Section, as_sentence, escape, join_words, name_machines
-from hansa.privacy.query_text import format_driver_queries
+from hansa.privacy.message_contents import CONTROL
 from hansa.privacy.statement import Disclosure, Statement
 
-_REPORT: Final = (
-    "a report on each round: the metrics (including those of individual sites), who took part, and a hash of the model"
-)
+_TITLE: Final = "What leaves this site"
+_SECURE_SUM: Final = "Of a secure sum, the receiver reads only the total over the sites."
 _WEIGHTS_REVEAL: Final = (
-    "That sum is weighted by examples, so the server learns their total number, and this site's own if it misses a round."
-    " The larger this site's share, the closer the sum is to its own update."
+    "Updates are weighted by rows, so the server learns this site's number of rows if it misses a round. The larger this"
+    " site's share, the closer the total is to its own update."
 )
-_PROPOSED_SPLITS_TAG: Final = "hansa.proposed-splits/1"
+_OWN_METRICS: Final = "its own test metrics, if all sites allow output per site, as this one does"
+_SURVEY: Final = "This site's own histograms of its numeric columns, and its frequent categories, with noise."
 _OTHER_CODE: Final = (
     "The plan runs code that is not Hansa's. That code decides what an update contains, and can open its own "
     "connections unless it is sandboxed."
@@ -51,62 +49,35 @@ def list_outgoing(statement: Statement, facts: RunFacts) -> list[Disclosure]:
     """Return the message classes that a party on this node can send to another machine."""
     local_roles = _list_local_roles(facts)
     outgoing = []
-    for disclosure in _list_run_disclosures(statement, facts):
+    for disclosure in statement.disclosures:
         leaves_node = disclosure.receiver == OBSERVER or _is_elsewhere(disclosure.receiver, facts)
         if leaves_node and list_senders(disclosure) & local_roles:
             outgoing.append(disclosure)
     return outgoing
 
 
-def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
-    """Describe what can leave this node, by receiver."""
-    items: list[Item] = []
-    imports_code = any(not reference.startswith(SCHEME) and not is_pinned(reference) for reference in facts.code)
-    if facts.risks.confinement:
-        items.append(Item("Submitted code", f"{facts.risks.confinement} {_SUBMITTED_CODE}", tone="open"))
-    elif facts.programs or facts.bundle or imports_code:
-        items.append(Item("Other code", _OTHER_CODE, tone="open"))
-
-    by_receiver: dict[str, list[Disclosure]] = {}
-    for disclosure in list_outgoing(statement, facts):
-        by_receiver.setdefault(disclosure.receiver, []).append(disclosure)
-    for role, disclosures in by_receiver.items():
-        if role == OBSERVER:
-            items.append(Item("To the hub, for the submitter", points=(_REPORT,)))
-        else:
-            items += summarize_disclosures(f"To {name_machines(facts.roles[role])} ({role})", disclosures)
-
-    if _serves_devices(facts):
-        items.append(Item("To devices, over HTTP", _TO_DEVICES))
-
-    effects = _list_effects(statement)
-    if facts.data is not None and effects:
-        items.append(Item("The aggregation", points=effects))
-
-    answer = "This site's answer"
-    if facts.data:
-        answer += ", with its numbers of features and classes"
-    items.append(Item("To the hub, in any run", f"{answer}, and error messages.", is_detail=True))
-
-    lead = f"{_summarize_contribution(statement, facts)} Hansa sends at most the messages below, and logs each.".strip()
-    return Section("leaves", "What leaves this site", lead, tuple(items))
-
-
-def summarize_outflow(statement: Statement, facts: RunFacts, submitter: str) -> Section:
-    """Sum up what leaves this node, who receives it, and who gets the result."""
+def list_outflow(statement: Statement, facts: RunFacts, submitter: str) -> Section:
+    """List the contents of all messages that can leave this node, by receiver and protection, and who gets the result."""
     outgoing = list_outgoing(statement, facts)
-    contribution = _summarize_contribution(statement, facts)
-    receivers = _summarize_receivers({disclosure.receiver for disclosure in outgoing}, facts)
+    has_secure_sum = any(disclosure.is_masked for disclosure in outgoing)
 
-    # One sentence sums up a contribution to an aggregate. Without it, only the messages themselves tell what leaves.
+    # Secure sums come first and reports last. In each group, keys and counts follow the data.
+    outgoing.sort(key=lambda each: (not each.is_masked, each.receiver == OBSERVER, not _is_prominent(each)))
+
+    contents: dict[str, list[str]] = {}
+    for disclosure in outgoing:
+        points = contents.setdefault(label_disclosure(disclosure, facts), [])
+        points += disclosure.contents or (disclosure.discloses,)
+
+        has_metrics = disclosure.content_kind == "test metrics" and facts.reports_metrics
+        if has_metrics and has_secure_sum and facts.allows_per_site_output:
+            points.append(_OWN_METRICS)
+
     items = []
-    if outgoing and not contribution:
-        listed = [replace(each, discloses=_REPORT) if each.receiver == OBSERVER else each for each in outgoing]
-        messages, *_ = summarize_disclosures("Messages", listed)
-        items.append(messages)
-
-    if facts.data is not None and facts.data.shared and not facts.data.problem:
-        items.append(Item("Names shared", "; ".join(map(escape, facts.data.shared))))
+    for label, points in contents.items():
+        control_last = sorted(dict.fromkeys(points), key=lambda point: point == CONTROL)
+        items.append(Item(label, points=tuple(control_last)))
+    items += _list_other_outflow(statement, facts)
 
     results = list(_locate_results(facts, submitter))
     if facts.requires_release:
@@ -114,7 +85,76 @@ def summarize_outflow(statement: Statement, facts: RunFacts, submitter: str) -> 
     if results:
         items.append(Item("The result", " ".join(map(as_sentence, results))))
 
-    return Section("leaves", "What leaves this site", f"{contribution} {receivers}".strip(), tuple(items))
+    sentences = ["Hansa sends at most the following."]
+    if has_secure_sum:
+        sentences.append(_SECURE_SUM)
+    if has_secure_sum and statement.sums_example_counts:
+        sentences.append(_WEIGHTS_REVEAL)
+    return Section("leaves", _TITLE, " ".join(sentences), tuple(items))
+
+
+def label_disclosure(disclosure: Disclosure, facts: RunFacts) -> str:
+    """Say who receives a message from this node, and whether only as a part of a secure sum."""
+    receiver = _name_receiver(disclosure.receiver, facts)
+    if disclosure.receiver == OBSERVER:
+        return receiver
+    return f"{receiver}, in a secure sum" if disclosure.is_masked else f"{receiver}, not in a secure sum"
+
+
+def _name_receiver(role: str, facts: RunFacts) -> str:
+    if role == OBSERVER:
+        return "To the hub, for the submitter"
+
+    placed = facts.roles[role]
+    if role == "server" and placed.machines == (HUB,):
+        return "To the hub"
+    return f"To {name_machines(placed)} ({role})"
+
+
+def _list_other_outflow(statement: Statement, facts: RunFacts) -> Iterator[Item]:
+    """Yield what the node itself sends for a run, apart from the messages of the plan's protocol."""
+    if _serves_devices(facts):
+        yield Item("To devices, over HTTP", _TO_DEVICES)
+    if facts.sends_survey:
+        yield Item("To the hub, for the private setup", _SURVEY)
+
+    answer = "This site's answer"
+    if facts.data is not None:
+        answer += ", its data's version and format"
+    if facts.data is not None and statement.model and not statement.dp:
+        answer += ", the value of any constant feature"
+    yield Item("To the hub, as in any run", f"{answer}, and error messages.")
+
+    if facts.data is not None and facts.data.shared and not facts.data.problem:
+        yield Item("Names shared", "; ".join(map(escape, facts.data.shared)))
+
+
+def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
+    """Describe each class of message that can leave this node, by receiver, and the code and stages that fill them."""
+    items: list[Item] = []
+    imports_code = any(not reference.startswith(SCHEME) and not is_pinned(reference) for reference in facts.code)
+    if facts.risks.confinement:
+        items.append(Item("Submitted code", f"{facts.risks.confinement} {_SUBMITTED_CODE}", tone="open"))
+    elif facts.programs or facts.bundle or imports_code:
+        items.append(Item("Other code", _OTHER_CODE, tone="open"))
+
+    by_receiver: dict[str, list[str]] = {}
+    for disclosure in _omit_unreported(list_outgoing(statement, facts), facts):
+        by_receiver.setdefault(disclosure.receiver, []).append(disclosure.discloses)
+    for role, texts in by_receiver.items():
+        items.append(Item(_name_receiver(role, facts), points=tuple(dict.fromkeys(texts))))
+
+    effects = _list_effects(statement)
+    if facts.data is not None and effects:
+        items.append(Item("The aggregation", points=effects))
+
+    lead = "The protocol sends at most the messages below, and the node logs each."
+    return Section("leaves", _TITLE, lead, tuple(items))
+
+
+def _is_prominent(disclosure: Disclosure) -> bool:
+    """Return whether a message holds more than the keys, counts and matches that any run of its kind needs."""
+    return disclosure.content_kind not in ("sizes", "control", "overlap")
 
 
 def _serves_devices(facts: RunFacts) -> bool:
@@ -124,50 +164,6 @@ def _serves_devices(facts: RunFacts) -> bool:
 def _list_effects(statement: Statement) -> tuple[str, ...]:
     """Return the first sentence on each effective protection. Later ones concern rounding and weighting, not privacy."""
     return tuple(effect.partition(". ")[0] for effect in statement.effects)
-
-
-def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
-    """Say in one sentence what this node contributes to an aggregate on another machine; empty if it does not."""
-    server = facts.roles.get("server")
-    if facts.data is None or server is None or server.here:
-        return ""
-
-    if facts.scored_weights and (facts.bundle or facts.programs):
-        contribution = "The metrics that the model's own code computes, and their number of examples"
-    elif facts.scored_weights:
-        contribution = "Counts of the model's scores by class, or sums of its errors, and counts of unusable rows"
-    elif facts.is_query or not statement.model:
-        contribution = "Statistics of this site's rows"
-    elif not statement.sends_model:
-        contribution = "The tensors listed below, which this site computes from its data"
-    elif statement.sends_extras:
-        contribution = "This site's model updates and the method's extra tensors"
-    else:
-        contribution = "This site's model updates"
-
-    if statement.model and format_driver_queries(statement.settings):
-        contribution += ", and statistics of its rows for each query"
-
-    outgoing = list_outgoing(statement, facts)
-    further = ""
-    if any(each.tag == _PROPOSED_SPLITS_TAG for each in outgoing):
-        further += " The splits of the trees that this site proposes leave without a mask."
-    if any(each.content_kind == "test metrics" for each in outgoing):
-        further += " The model's metrics on this site's held-out rows also leave the site."
-
-    if statement.sums_example_counts:
-        further = f" {_WEIGHTS_REVEAL}{further}"
-
-    if statement.hides_updates:
-        return (
-            f"{contribution}, masked by secure aggregation. The server can still read the sum of the sites'"
-            f" contributions.{further}"
-        )
-    if not statement.shows_updates:
-        return ""
-    if statement.senders_add_noise:
-        return f"{contribution}, with noise added here.{further}"
-    return f"{contribution}, readable by their receiver.{further}"
 
 
 def describe_audience(statement: Statement, facts: RunFacts, submitter: str) -> Section:
@@ -199,7 +195,9 @@ def describe_audience(statement: Statement, facts: RunFacts, submitter: str) -> 
         items.append(Item("Your release", text))
 
     local_roles = _list_local_roles(facts)
-    incoming = [each.discloses for each in _list_run_disclosures(statement, facts) if each.receiver in local_roles]
+    incoming = [
+        each.discloses for each in _omit_unreported(statement.disclosures, facts) if each.receiver in local_roles
+    ]
     items.append(Item("This site receives", points=tuple(dict.fromkeys(incoming)), is_detail=True))
 
     return Section("audience", "Who sees it", _summarize_receivers(receivers, facts), tuple(items))
@@ -223,8 +221,8 @@ def _describe_receiver(role: str, statement: Statement, facts: RunFacts, outgoin
 
     # These are the messages that the role gets from this node's receivers, and that may thus derive from its data.
     relayed = []
-    for disclosure in _list_run_disclosures(statement, facts):
-        if disclosure.receiver != role or disclosure in outgoing or not is_prominent(disclosure):
+    for disclosure in _omit_unreported(statement.disclosures, facts):
+        if disclosure.receiver != role or disclosure in outgoing or not _is_prominent(disclosure):
             continue
         senders = list_senders(disclosure)
         from_other_role = bool(senders - {role})
@@ -268,9 +266,9 @@ def _list_local_roles(facts: RunFacts) -> set[str]:
     return {role for role, placed in facts.roles.items() if placed.here}
 
 
-def _list_run_disclosures(statement: Statement, facts: RunFacts) -> list[Disclosure]:
-    """Return the disclosures of all roles, without the test metrics if this node reports none."""
-    return [each for each in statement.disclosures if facts.reports_metrics or each.content_kind != "test metrics"]
+def _omit_unreported(disclosures: Iterable[Disclosure], facts: RunFacts) -> list[Disclosure]:
+    """Return some disclosures without the test metrics if this node reports none."""
+    return [each for each in disclosures if facts.reports_metrics or each.content_kind != "test metrics"]
 
 
 def _is_elsewhere(role: str, facts: RunFacts) -> bool:

@@ -1,7 +1,8 @@
 """The first screen of a review: who asks, why, which data, what leaves and the risk that remains.
 
 The other sections are shown only on request, so no warning may stay in them. Every item with a tone moves to the remaining
-risk. What holds for any ordinary run is stated there without a tone, or owners would learn to ignore the warnings.
+risk. What holds for any ordinary run is stated there without a tone, or owners would learn to ignore the warnings. The
+exception is the lack of differential privacy, which is a missing protection however common it is.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def split_review(request: PendingRun) -> tuple[list[Section], list[Section]]:
         _summarize_request(sections["who"], statement, facts),
         Section("why", "Why", quote_purpose(statement.purpose)),
         replace(sections["data"], items=tuple(_summarize_data(facts))),
-        flows.summarize_outflow(statement, facts, unmistakable(request.submitter)),
+        flows.list_outflow(statement, facts, unmistakable(request.submitter)),
         Section("risk", "Remaining risk", worst, tuple(risks)),
     ]
 
@@ -244,11 +245,12 @@ def _describe_protection(statement: Statement, facts: RunFacts, sections: Mappin
         yield Item("Changed data", text)
 
     has_secure_sum = statement.protects and statement.hides_updates
-    if statement.denies_dp and not statement.dp and (has_secure_sum or has_open_sums):
-        yield Item("No differential privacy", _explain_exact_result(facts))
+    lacks_dp = statement.denies_dp and not statement.dp
+    if lacks_dp and (has_secure_sum or has_open_sums):
+        yield Item("No differential privacy", _explain_exact_result(facts), tone="bad")
     else:
         guarantee = sections["guarantee"]
-        yield Item("Guarantee", guarantee.lead, tone=guarantee.tone)
+        yield Item("Guarantee", guarantee.lead, tone="bad" if lacks_dp else guarantee.tone)
         yield from explain_epsilons(statement, facts)
         yield from _describe_shared_noise(statement)
 

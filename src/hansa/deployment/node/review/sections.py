@@ -299,7 +299,7 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
 
 def _describe_output_per_site(facts: RunFacts) -> Item:
     """Say what becomes of the results that the run would show for this site alone."""
-    if any(setting.name == "per_site_output" for setting in facts.weaker_settings):
+    if facts.allows_per_site_output:
         text = "Some results show this site's share on its own, which secure aggregation does not hide."
         return Item("Output per site", text, tone="open")
     return Item("Output per site", "The submitter gets none, because the policy has per_site_output = false.")

@@ -70,6 +70,7 @@ class ProposedSplits(Numbered, frozen=True):
 
     tag = "hansa.proposed-splits/1"
     discloses = "the splits of trees that one site has grown on its own rows, with at least ten people in each leaf"
+    plain_contents = ("the splits of trees grown on its rows, with at least ten people in each leaf",)
 
     trees: Params | None
 
