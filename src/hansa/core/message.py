@@ -91,6 +91,8 @@ _CODES: Final = {dtype: code for code, dtype in _DTYPES.items()}
 ContentKind: TypeAlias = Literal["data", "test metrics", "overlap", "sizes", "control"]
 """What a message holds: a party's test metrics, the IDs that the parties share, only counts of rows or columns, only
 keys and signals, or any other data."""
+CONTROL: Final = "control signals and any keys"
+"""The plain contents of a message that holds nothing about a party's data."""
 SummandForm: TypeAlias = Literal["readable", "masked"]
 """How an aggregation's message carries a party's summands: for its receiver to read, or only as a part of a secure sum."""
 

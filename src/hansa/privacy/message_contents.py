@@ -11,12 +11,11 @@ from dataclasses import dataclass
 from typing import Any, Final, final
 
 from hansa.core.extra_tensors import Payload
-from hansa.core.message import ContentKind, Message
+from hansa.core.message import CONTROL, ContentKind, Message
 from hansa.core.protocol import Role, get_protocol_facts
 from hansa.core.protocol.role import TEST_METRICS, UPDATES
 from hansa.plan import Plan
 
-CONTROL: Final = "control signals and any keys"
 _BY_KIND: Final[Mapping[ContentKind, str]] = {
     "test metrics": TEST_METRICS,
     "overlap": "which records (IDs) the sites have in common",

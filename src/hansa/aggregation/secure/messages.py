@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from hansa.aggregation.secure.plaintext_input import PlaintextInput
+from hansa.core.message import CONTROL
 from hansa.core.protocol import Numbered
 from hansa.core.tensor import Tensor
 
@@ -156,6 +157,7 @@ class RenewKeys(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.renew-keys/1"
     discloses = "that the parties must agree on new keys"
+    plain_contents = (CONTROL,)
 
 
 SESSION_MESSAGES: Final = (SessionKey, SessionRoster, Remasked, RenewKeys)

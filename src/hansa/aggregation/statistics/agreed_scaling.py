@@ -29,7 +29,7 @@ from hansa.core.examples import Examples, LocalData
 from hansa.core.introspection import implements
 from hansa.core.learner import Learner
 from hansa.core.learner.optional import SupportsTargetScaling
-from hansa.core.message import Message
+from hansa.core.message import CONTROL, Message
 from hansa.core.model.scaling import UNSCALED, fill_gaps
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast, get_initial_model
@@ -57,6 +57,7 @@ class MomentsTask(Message, frozen=True):
         "nothing; a party answers with the count, sum and sum of squares of each numeric column of its training rows,"
         " and whether it has empty cells, through a secure sum if the plan has one"
     )
+    plain_contents = (CONTROL,)
 
     round: int = 0
 

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from hansa.core.codes import Code
-from hansa.core.message import Message
+from hansa.core.message import CONTROL, Message
 from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Tensor
 from hansa.core.update import Credit
@@ -111,6 +111,7 @@ class Excused(Numbered, frozen=True):
 
     tag = "hansa.excused/1"
     discloses = "that the round needs nothing more from this party"
+    plain_contents = (CONTROL,)
 
 
 # Messages between a party's owner and its running program. A runtime creates and delivers them without knowing the

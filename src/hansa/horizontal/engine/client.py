@@ -124,6 +124,7 @@ class TrainTask(Message, frozen=True):
 
     tag = "hansa.train-task/2"
     discloses = "the current model and the algorithm's broadcast state, to every party of the cohort"
+    plain_contents = ("the current model",)
 
     round: int
     params: Params
@@ -146,6 +147,7 @@ class ChangeTask(Message, frozen=True):
         "the compressed change in the global model and the algorithm's broadcast state,"
         " to every party of the cohort that has an earlier model"
     )
+    plain_contents = ("the current model",)
 
     task: TrainTask
     changes: list[Change]

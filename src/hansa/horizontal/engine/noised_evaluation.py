@@ -44,6 +44,7 @@ class NoisedScoresTask(Message, frozen=True):
         "the final model; a party answers once, with a histogram of its held-out scores by class or with sums of errors,"
         " to which noise is added within the privacy budget"
     )
+    plain_contents = ("the current model",)
 
     round: int
     params: Params

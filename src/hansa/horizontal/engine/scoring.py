@@ -27,6 +27,7 @@ class EvaluateTask(Message, frozen=True):
 
     tag = "hansa.evaluate-task/2"
     discloses = "the current model, to every party that is asked to evaluate it"
+    plain_contents = ("the current model",)
 
     round: int
     params: Params

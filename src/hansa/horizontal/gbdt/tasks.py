@@ -8,6 +8,7 @@ import msgspec
 import numpy as np
 
 from hansa.aggregation.statistics.exact_sum import ExactSum
+from hansa.core.message import CONTROL
 from hansa.core.params import Params
 from hansa.core.protocol import Aggregation, Numbered
 from hansa.core.tensor import Array, Tensor
@@ -63,6 +64,7 @@ class RangeTask(SumTask, frozen=True):
 
     tag = "hansa.range-task/1"
     discloses = "nothing; a party answers with the codebook's range of each feature"
+    plain_contents = (CONTROL,)
 
 
 class LeafTask(SumTask, frozen=True, omit_defaults=True):

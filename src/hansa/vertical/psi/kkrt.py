@@ -34,7 +34,7 @@ from hansa.errors import MalformedMessage, MissingExtra
 from hansa.vertical.engine.receive import expect
 from hansa.vertical.psi.byte_rows import argsort_bytes, match_rows
 from hansa.vertical.psi.ids import derive_permutation
-from hansa.vertical.psi.messages import BLINDED_IDS
+from hansa.vertical.psi.messages import MATCHING
 
 _MAX_IDS: Final = 1 << 30
 """The bound on the guest's set size; more ids would need wider bin indices."""
@@ -53,7 +53,7 @@ class Offer(Message, frozen=True):
     tag = "hansa.transfer-offer/1"
     discloses = "how many ids the guest has"
     content_kind = "sizes"
-    plain_contents = (BLINDED_IDS,)
+    plain_contents = (MATCHING,)
 
     ids: int
     point: bytes
@@ -80,7 +80,7 @@ class Asked(Message, frozen=True):
     tag = "hansa.transfer-asked/1"
     discloses = "only its size: the content is pseudorandom"
     content_kind = "sizes"
-    plain_contents = (BLINDED_IDS,)
+    plain_contents = (MATCHING,)
 
     part: int
     bits: Tensor
@@ -97,6 +97,7 @@ class Values(Message, frozen=True):
     tag = "hansa.transfer-values/1"
     discloses = "which of the guest's ids the host has, and how many ids it has; the rest is pseudorandom"
     content_kind = "overlap"
+    plain_contents = (MATCHING,)
 
     part: int
     parts: int

@@ -7,7 +7,7 @@ from typing import Final
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor
 
-BLINDED_IDS: Final = "its IDs in a blinded form, and their number"
+MATCHING: Final = "blinded IDs, which show how many each site has, and can show which they have in common"
 """How an owner's review names the messages with which any method of PSI compares IDs."""
 
 
@@ -23,7 +23,7 @@ class Blinded(Message, frozen=True):
     tag = "hansa.blinded/1"
     discloses = "how many ids a party has; the blinded ids are pseudorandom"
     content_kind = "sizes"
-    plain_contents = (BLINDED_IDS,)
+    plain_contents = (MATCHING,)
 
     owner: str
     part: int
@@ -37,7 +37,7 @@ class BlindedX25519(Blinded, frozen=True):
     tag = "hansa.blinded-x25519/1"
     discloses = "how many ids a party has; the blinded ids are pseudorandom"
     content_kind = "sizes"
-    plain_contents = (BLINDED_IDS,)
+    plain_contents = (MATCHING,)
 
 
 class Common(Message, frozen=True):
@@ -46,6 +46,7 @@ class Common(Message, frozen=True):
     tag = "hansa.common/1"
     discloses = "the size of the intersection"
     content_kind = "sizes"
+    plain_contents = (MATCHING,)
 
     count: int
 
@@ -61,6 +62,7 @@ class Places(Message, frozen=True):
     tag = "hansa.places/1"
     discloses = "the positions of the intersection in a shuffled list; to the list's owner, the intersection itself"
     content_kind = "overlap"
+    plain_contents = (MATCHING,)
 
     owner: str
     places: Tensor
@@ -72,6 +74,6 @@ class ListSize(Message, frozen=True):
     tag = "hansa.list-size/1"
     discloses = "how many ids a party has"
     content_kind = "sizes"
-    plain_contents = (BLINDED_IDS,)
+    plain_contents = (MATCHING,)
 
     ids: int

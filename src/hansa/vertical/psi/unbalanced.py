@@ -50,7 +50,7 @@ from hansa.vertical.psi.byte_rows import argsort_bytes, as_byte_strings, match_r
 from hansa.vertical.psi.ecdh import POINT_BYTES, TAG_BYTES, split_batches
 from hansa.vertical.psi.id_review import ReviewsIds
 from hansa.vertical.psi.ids import check_key, deduplicate, hash_ids
-from hansa.vertical.psi.messages import BLINDED_IDS
+from hansa.vertical.psi.messages import MATCHING
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The guest learns the size of each host's set and, in each later run, which of its own ids"
@@ -78,7 +78,7 @@ class ListedIds(Message, frozen=True):
     tag = "hansa.listed-ids/1"
     discloses = "how many ids a host has; the blinded ids are pseudorandom"
     content_kind = "sizes"
-    plain_contents = (BLINDED_IDS,)
+    plain_contents = ("its IDs in a blinded form, and their number",)
 
     part: int
     parts: int
@@ -96,6 +96,7 @@ class AskedIds(Message, frozen=True):
     tag = "hansa.asked-ids/1"
     discloses = "to a host, how many ids the guest has; to the guest, which of its ids the host has"
     content_kind = "overlap"
+    plain_contents = (MATCHING,)
 
     part: int
     parts: int
@@ -213,6 +214,7 @@ class UnbalancedPSI(ReviewsIds, Protocol):
                 guest,
                 checkpoint.GUEST | sent_by("host", kinds=(ListedIds, Withdraw)),
                 starts=True,
+                reports=False,
                 owns_data=True,
                 saves=IdLists,
                 result=IdLists,

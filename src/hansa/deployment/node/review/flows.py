@@ -13,11 +13,11 @@ from typing import Final
 
 from hansa.config.checkpoints.names import is_pinned
 from hansa.core.initial_model import SCHEME
+from hansa.core.message import CONTROL
 from hansa.core.protocol import OBSERVER
 from hansa.deployment.guard.run_facts import RunFacts
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.node.review.model import Item, Section, as_sentence, escape, join_words, name_machines
-from hansa.privacy.message_contents import CONTROL
 from hansa.privacy.statement import Disclosure, Statement
 
 _TITLE: Final = "What leaves this site"
