@@ -29,13 +29,14 @@ from tests.cli.submission import load_submission
 from tests.config.project_files import write
 from tests.console.accessibility import require_accessible
 from tests.console.live_console import serving
-from tests.console.test_browser_owner import STUDY
 from tests.deployment.federation import MEAN, PATIENCE, certify, drive, federation, iris
+from tests.deployment.node.reviews import ANALYSIS
 from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium")]
 
 LINEAR = 'target = "ldl"\nprotocol = { name = "fedavg", rounds = 2, cohort = 3 }\nlearner = "linear"\n'
+STUDY = 'cohort.adults = "age >= 30"\n' + ANALYSIS
 SCRIPT = """\
 code = "."
 protocol = { name = "fedavg", cohort = 3 }

@@ -5,12 +5,14 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as replace_struct
 
+from hansa.deployment.guard.policy import Policy
+from hansa.deployment.guard.policy.comparison import list_weaker_settings
 from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts, RiskFacts, RoleFacts
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review.overview import split_review
 from hansa.errors import PlanError
 from hansa.privacy.statement import statement
-from tests.deployment.node.reviews import ANALYSIS, FEDAVG, MEAN, SECURE, flatten, make_facts, parse
+from tests.deployment.node.reviews import ANALYSIS, FEDAVG, MEAN, SECURE, STATEMENT, flatten, make_facts, parse
 
 BOOSTING = '[protocol]\nname = "boosting"\nreveal_histograms = true\n[learner]\nname = "boosted_trees"\n'
 DATA = DataFacts("csv:table.csv", "", 200, ("age",), 0, {}, version="v1")
@@ -56,6 +58,28 @@ def test_first_screen_says_that_proposed_splits_leave_unmasked(tmp_path, propose
     (outflow,) = [section for section in overview if section.title == "What leaves this site"]
     (unmasked,) = [item for item in outflow.items if item.label == "To the hub, not in a secure sum"]
     assert any("splits" in point for point in unmasked.points) == proposes_trees
+
+
+def read_outflow(declared, **changes):
+    facts = replace_struct(make_facts(DATA), **changes)
+    overview, _ = split_review(PendingRun("r", "trial", "ada", "hearts", "", statement=declared, facts=facts))
+    (section,) = [section for section in overview if section.key == "leaves"]
+    return {item.label: " ".join((item.text, *item.points)) for item in section.items}
+
+
+def test_request_that_was_stored_without_plain_contents_lists_each_message():
+    assert "one party's model update" in read_outflow(STATEMENT)["To the hub, not in a secure sum"]
+
+
+def test_first_screen_lists_what_the_node_adds_to_the_plans_messages(tmp_path):
+    declared = statement(parse(tmp_path, FEDAVG + SECURE))
+    consenting = tuple(list_weaker_settings(Policy(per_site_output=True)))
+    readable = "To the hub, not in a secure sum"
+
+    assert "its own test metrics" not in read_outflow(declared)[readable]
+    assert "its own test metrics" in read_outflow(declared, weaker_settings=consenting)[readable]
+    assert "histograms" not in " ".join(read_outflow(declared).values())
+    assert "histograms" in read_outflow(declared, sends_survey=True)["To the hub, for the private setup"]
 
 
 def test_first_screen_explains_epsilon(tmp_path):

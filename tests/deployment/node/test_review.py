@@ -237,7 +237,7 @@ async def check_others(fed: Federation) -> None:
     assert budgets.balance("labels").unbudgeted == earlier + 1, "the guest's ledger must record the run"
     assert "ldl" in text["data"] and "age" not in text["data"].partition("table.csv")[2]
     assert "To node-1 (guest)" in text["leaves"] and "histograms" in text["leaves"]
-    assert "which rows share a leaf" not in text["leaves"] and "random group" not in text["leaves"]
+    assert "which rows share a leaf" not in text["leaves"] and "random group" not in text["list"]
     assert text["list"].count("which rows are held out") == 1
     assert "held out for early stopping" in text["leaves"]
     assert sum(len(item.points) for item in flows.list_outflow(request.statement, request.facts, "ada").items) <= 7

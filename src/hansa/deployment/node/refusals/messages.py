@@ -8,7 +8,7 @@ from hansa.core.message import Message
 from hansa.deployment.identity.oidc_users import OidcUser
 
 
-class ProposedChange(msgspec.Struct, frozen=True):
+class ProposedChange(msgspec.Struct, frozen=True, omit_defaults=True):
     """An edit of ``node.toml`` after which the policy allows a request.
 
     Args:
