@@ -177,6 +177,9 @@ def read_trial(fed, view, request, summed):
     log = [each.fields for each in records(fed.folder / facts.node / "audit.log") if each.kind == "sent"]
     overview, _ = split_review(request)
     (section,) = [section for section in overview if section.key == "leaves"]
+
+    # One sentence covers the control signals of all messages to the hub.
+    assert any(item.label.startswith("To the hub") and "control signals" in item.text for item in section.items)
     return Trial(
         listed={item.label: item.points for item in section.items if item.points},
         declared={(each.tag, each.receiver): each for each in flows.list_outgoing(request.statement, facts)},
@@ -212,7 +215,8 @@ def find_unlisted(trial):
     for tag, role, machine in trial.sent:
         label = trial.get_label(tag, role) if (tag, role) in trial.declared else ""
         is_true = machine in label and label.endswith(", in a secure sum") == (tag in MASKED_TAGS)
-        if not (is_true and list_points(trial.declared[tag, role]) <= set(trial.listed.get(label, ()))):
+        listed = {*trial.listed.get(label, ()), *([CONTROL] if machine == "hub" else [])}
+        if not (is_true and list_points(trial.declared[tag, role]) <= listed):
             unlisted.add(f"{tag} to {machine}")
 
     for asked, tag, role in trial.summed:
@@ -273,5 +277,5 @@ def test_a_false_list_is_noticed(tmp_path):
 
     without_moments = [point for point in trial.listed[masked] if "squares" not in point]
     assert "the answer to MomentsTask" in find_unlisted(with_points(masked, without_moments))
-    assert find_unlisted(with_points(readable, [CONTROL])) == {"hansa.site-evaluation/1 to hub"}
+    assert find_unlisted(with_points(readable, [])) == {"hansa.site-evaluation/1 to hub"}
     assert find_unsent(with_points(masked, [*trial.listed[masked], "its rows"])) == {(masked, "its rows")}

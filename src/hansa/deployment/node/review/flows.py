@@ -8,7 +8,7 @@ on which machines each role runs.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from hansa.config.checkpoints.names import is_pinned
@@ -21,7 +21,7 @@ from hansa.deployment.node.review.model import Item, Section, as_sentence, escap
 from hansa.privacy.statement import Disclosure, Statement
 
 _TITLE: Final = "What leaves this site"
-_SECURE_SUM: Final = "Of a secure sum, the receiver reads only the total over the sites."
+_SECURE_SUM: Final = "A secure sum shows only the total of all sites."
 _WEIGHTS_REVEAL: Final = (
     "Updates are weighted by rows, so the server learns this site's number of rows if it misses a round. The larger this"
     " site's share, the closer the total is to its own update."
@@ -59,24 +59,7 @@ def list_outgoing(statement: Statement, facts: RunFacts) -> list[Disclosure]:
 def list_outflow(statement: Statement, facts: RunFacts, submitter: str) -> Section:
     """List the contents of all messages that can leave this node, by receiver and protection, and who gets the result."""
     outgoing = list_outgoing(statement, facts)
-    has_secure_sum = any(disclosure.is_masked for disclosure in outgoing)
-
-    # Secure sums come first and reports last. In each group, keys and counts follow the data.
-    outgoing.sort(key=lambda each: (not each.is_masked, each.receiver == OBSERVER, not _is_prominent(each)))
-
-    contents: dict[str, list[str]] = {}
-    for disclosure in outgoing:
-        points = contents.setdefault(label_disclosure(disclosure, facts), [])
-        points += disclosure.contents or (disclosure.discloses,)
-
-        has_metrics = disclosure.content_kind == "test metrics" and facts.reports_metrics
-        if has_metrics and has_secure_sum and facts.allows_per_site_output:
-            points.append(_OWN_METRICS)
-
-    items = []
-    for label, points in contents.items():
-        control_last = sorted(dict.fromkeys(points), key=lambda point: point == CONTROL)
-        items.append(Item(label, points=tuple(control_last)))
+    items = [Item(label, points=points) for label, points in _group_contents(outgoing, facts).items()]
     items += _list_other_outflow(statement, facts)
 
     results = list(_locate_results(facts, submitter))
@@ -85,12 +68,36 @@ def list_outflow(statement: Statement, facts: RunFacts, submitter: str) -> Secti
     if results:
         items.append(Item("The result", " ".join(map(as_sentence, results))))
 
-    sentences = ["Hansa sends at most the following."]
+    has_secure_sum = any(disclosure.is_masked for disclosure in outgoing)
+    sentences = ["This site sends at most the following."]
     if has_secure_sum:
         sentences.append(_SECURE_SUM)
     if has_secure_sum and statement.sums_example_counts:
         sentences.append(_WEIGHTS_REVEAL)
     return Section("leaves", _TITLE, " ".join(sentences), tuple(items))
+
+
+def _group_contents(outgoing: Sequence[Disclosure], facts: RunFacts) -> dict[str, tuple[str, ...]]:
+    """Return the distinct contents of some messages, by their label. Secure sums come first, and reports last."""
+    has_secure_sum = any(disclosure.is_masked for disclosure in outgoing)
+
+    groups: dict[str, list[str]] = {}
+    for disclosure in sorted(outgoing, key=lambda each: (not each.is_masked, each.receiver == OBSERVER)):
+        contents = list(disclosure.contents or (disclosure.discloses,))
+
+        has_metrics = disclosure.content_kind == "test metrics" and facts.reports_metrics
+        if has_metrics and has_secure_sum and facts.allows_per_site_output:
+            contents.append(_OWN_METRICS)
+
+        # The line on what the hub always gets already has these.
+        is_for_hub = disclosure.receiver == OBSERVER or facts.roles[disclosure.receiver].machines == (HUB,)
+        if is_for_hub and contents == [CONTROL]:
+            continue
+        groups.setdefault(label_disclosure(disclosure, facts), []).extend(contents)
+
+    for points in groups.values():
+        points.sort(key=lambda point: point == CONTROL)
+    return {label: tuple(dict.fromkeys(points)) for label, points in groups.items()}
 
 
 def label_disclosure(disclosure: Disclosure, facts: RunFacts) -> str:
@@ -118,12 +125,12 @@ def _list_other_outflow(statement: Statement, facts: RunFacts) -> Iterator[Item]
     if facts.sends_survey:
         yield Item("To the hub, for the private setup", _SURVEY)
 
-    answer = "This site's answer"
+    answer = "Your decision"
     if facts.data is not None:
-        answer += ", its data's version and format"
+        answer += ", the data's version and format"
     if facts.data is not None and statement.model and not statement.dp:
         answer += ", the value of any constant feature"
-    yield Item("To the hub, as in any run", f"{answer}, and error messages.")
+    yield Item("To the hub, always", f"{answer}, errors, control signals and keys.")
 
     if facts.data is not None and facts.data.shared and not facts.data.problem:
         yield Item("Names shared", "; ".join(map(escape, facts.data.shared)))

@@ -11,7 +11,7 @@ from hansa.deployment.guard.other_sites import OtherSites
 from hansa.deployment.node.review.model import MAX_SHOWN_MACHINES, Item, join_words
 
 _LABEL: Final = "Other sites"
-_MEANING_OF_NEW: Final = "New means that this node has not met the site's key in an earlier run."
+_MEANING_OF_NEW: Final = "New means that this node has not met its key before."
 _WITHOUT_PEERS: Final = "The hub could invent sites. Only listing their keys in [policy] peers prevents that."
 
 
