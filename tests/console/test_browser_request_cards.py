@@ -210,7 +210,6 @@ def wait_for_refusal(home, run):
         time.sleep(0.05)
 
 
-@pytest.mark.essential
 def test_allow_works_after_an_accepted_change_has_added_a_rule(site):
     run = submit(site, site.bob, LINEAR)
     site.call(wait_for_refusal, site.home, run)
