@@ -21,7 +21,7 @@ from hansa.deployment.node.review.model import Item, Section, as_sentence, escap
 from hansa.privacy.statement import Disclosure, Statement
 
 _TITLE: Final = "What leaves this site"
-_SECURE_SUM: Final = "A secure sum shows only the total of all sites."
+_SECURE_SUM: Final = "A secure sum shows only the total of its sites."
 _WEIGHTS_REVEAL: Final = (
     "Updates are weighted by rows, so the server learns this site's number of rows if it misses a round. The larger this"
     " site's share, the closer the total is to its own update."
