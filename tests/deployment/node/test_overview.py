@@ -5,12 +5,14 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as replace_struct
 
+from hansa.deployment.guard.policy import Policy
+from hansa.deployment.guard.policy.comparison import list_weaker_settings
 from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts, RiskFacts, RoleFacts
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review.overview import split_review
 from hansa.errors import PlanError
 from hansa.privacy.statement import statement
-from tests.deployment.node.reviews import ANALYSIS, FEDAVG, MEAN, SECURE, flatten, make_facts, parse
+from tests.deployment.node.reviews import ANALYSIS, FEDAVG, MEAN, SECURE, STATEMENT, flatten, make_facts, parse
 
 BOOSTING = '[protocol]\nname = "boosting"\nreveal_histograms = true\n[learner]\nname = "boosted_trees"\n'
 DATA = DataFacts("csv:table.csv", "", 200, ("age",), 0, {}, version="v1")
@@ -36,15 +38,15 @@ def list_warnings(sections):
     [(ANALYSIS, "individual people"), (FEDAVG, "individual people"), (BOOSTING, "guess that person's outcome")],
     ids=["analysis", "fedavg", "boosting"],
 )
-def test_ordinary_plan_warns_only_of_open_sums(tmp_path, text, risk):
+def test_ordinary_plan_warns_only_of_open_sums_and_missing_noise(tmp_path, text, risk):
     overview, folded = review(parse(tmp_path, text.replace("reveal_histograms = true", "")))
     everything = " ".join(flatten(section, details=True) for section in overview + folded)
 
     assert overview[-1].lead.startswith("The hub's operator") and risk in overview[-1].lead
     assert "The promise." in flatten(overview[-1]) and "Ask the submitter" in flatten(overview[-1])
-    assert list_warnings(overview + folded) == []
+    assert list_warnings(overview + folded) == ["No differential privacy"]
     assert [word for word in ("Cox", "bagging", "XGBoost", "20%") if word in everything] == []
-    assert list_warnings(review(parse(tmp_path, text + MEAN))[0]) == ["Open sums"]
+    assert list_warnings(review(parse(tmp_path, text + MEAN))[0]) == ["Open sums", "No differential privacy"]
 
 
 @pytest.mark.parametrize("proposes_trees", [True, False])
@@ -54,7 +56,30 @@ def test_first_screen_says_that_proposed_splits_leave_unmasked(tmp_path, propose
     overview, _ = review(parse(tmp_path, text + SECURE))
 
     (outflow,) = [section for section in overview if section.title == "What leaves this site"]
-    assert ("splits" in outflow.lead) == proposes_trees
+    (unmasked,) = [item for item in outflow.items if item.label == "To the hub, not in a secure sum"]
+    assert any("splits" in point for point in unmasked.points) == proposes_trees
+
+
+def read_outflow(declared, **changes):
+    facts = replace_struct(make_facts(DATA), **changes)
+    overview, _ = split_review(PendingRun("r", "trial", "ada", "hearts", "", statement=declared, facts=facts))
+    (section,) = [section for section in overview if section.key == "leaves"]
+    return {item.label: " ".join((item.text, *item.points)) for item in section.items}
+
+
+def test_request_that_was_stored_without_plain_contents_lists_each_message():
+    assert "one party's model update" in read_outflow(STATEMENT)["To the hub, not in a secure sum"]
+
+
+def test_first_screen_lists_what_the_node_adds_to_the_plans_messages(tmp_path):
+    declared = statement(parse(tmp_path, FEDAVG + SECURE))
+    consenting = tuple(list_weaker_settings(Policy(per_site_output=True)))
+    readable = "To the hub, not in a secure sum"
+
+    assert "its own test metrics" not in read_outflow(declared)[readable]
+    assert "its own test metrics" in read_outflow(declared, weaker_settings=consenting)[readable]
+    assert "histograms" not in " ".join(read_outflow(declared).values())
+    assert "histograms" in read_outflow(declared, sends_survey=True)["To the hub, for the private setup"]
 
 
 def test_first_screen_explains_epsilon(tmp_path):
@@ -128,7 +153,9 @@ def test_submitted_code_has_one_warning_and_no_promise_that_examples_stay(tmp_pa
 
     overview, _ = review(plan)
 
-    assert list_warnings(overview) == ["Submitted code"] and "no network" in flatten(overview[-1])
+    assert list_warnings(overview) == ["Submitted code", "No differential privacy"] and "no network" in flatten(
+        overview[-1]
+    )
     assert "never leave" not in " ".join(statement(plan).threats)
     assert "Examples never leave" in " ".join(statement(parse(tmp_path, FEDAVG)).threats)
 
@@ -150,5 +177,5 @@ def test_first_screen_warns_of_a_language_model_that_only_the_binding_shows(tmp_
     declared = statement(parse(tmp_path, FEDAVG))
 
     overview, _ = split_review(PendingRun("r", "trial", "ada", "chats", "", statement=declared, facts=facts))
-    assert list_warnings(overview) == ["Memorization"]
+    assert list_warnings(overview) == ["Memorization", "No differential privacy"]
     assert "word for word" in flatten(overview[-1]) and "[privacy]" in flatten(overview[-1])

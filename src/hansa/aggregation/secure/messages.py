@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from hansa.aggregation.secure.plaintext_input import PlaintextInput
+from hansa.core.message import CONTROL
 from hansa.core.protocol import Numbered
 from hansa.core.tensor import Tensor
 
@@ -63,6 +64,7 @@ class Masked(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.masked/2"
     discloses = "a masked vector, pseudorandom as long as the collusion threshold holds"
+    summand_form = "masked"
     plaintext_form = PlaintextInput
     has_emulated_phases = True
 
@@ -144,6 +146,7 @@ class Remasked(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.remasked/1"
     discloses = Masked.discloses
+    summand_form = "masked"
 
     vector: Tensor
     numbers: bytes
@@ -154,6 +157,7 @@ class RenewKeys(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.renew-keys/1"
     discloses = "that the parties must agree on new keys"
+    plain_contents = (CONTROL,)
 
 
 SESSION_MESSAGES: Final = (SessionKey, SessionRoster, Remasked, RenewKeys)

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from hansa.core.codes import Code
-from hansa.core.message import Message
+from hansa.core.message import CONTROL, Message
 from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Tensor
 from hansa.core.update import Credit
@@ -68,6 +68,7 @@ class Progress(Message, frozen=True):
         "a round's averaged metrics, a hash of the model, who was asked and answered, the metrics of each party that was evaluated, and each"
         " contributor's score by a robust rule and credit by the plan's attribution, to the owner of the run"
     )
+    plain_contents = ("progress reports, with any metrics that the run computes and who took part",)
 
     round: int
     metrics: dict[str, float]
@@ -110,6 +111,7 @@ class Excused(Numbered, frozen=True):
 
     tag = "hansa.excused/1"
     discloses = "that the round needs nothing more from this party"
+    plain_contents = (CONTROL,)
 
 
 # Messages between a party's owner and its running program. A runtime creates and delivers them without knowing the

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor
+
+MATCHING: Final = "blinded IDs, which show how many each site has, and can show which they have in common"
+"""How an owner's review names the messages with which any method of PSI compares IDs."""
 
 
 class Blinded(Message, frozen=True):
@@ -18,6 +23,7 @@ class Blinded(Message, frozen=True):
     tag = "hansa.blinded/1"
     discloses = "how many ids a party has; the blinded ids are pseudorandom"
     content_kind = "sizes"
+    plain_contents = (MATCHING,)
 
     owner: str
     part: int
@@ -31,6 +37,7 @@ class BlindedX25519(Blinded, frozen=True):
     tag = "hansa.blinded-x25519/1"
     discloses = "how many ids a party has; the blinded ids are pseudorandom"
     content_kind = "sizes"
+    plain_contents = (MATCHING,)
 
 
 class Common(Message, frozen=True):
@@ -39,6 +46,7 @@ class Common(Message, frozen=True):
     tag = "hansa.common/1"
     discloses = "the size of the intersection"
     content_kind = "sizes"
+    plain_contents = (MATCHING,)
 
     count: int
 
@@ -54,6 +62,7 @@ class Places(Message, frozen=True):
     tag = "hansa.places/1"
     discloses = "the positions of the intersection in a shuffled list; to the list's owner, the intersection itself"
     content_kind = "overlap"
+    plain_contents = (MATCHING,)
 
     owner: str
     places: Tensor
@@ -65,5 +74,6 @@ class ListSize(Message, frozen=True):
     tag = "hansa.list-size/1"
     discloses = "how many ids a party has"
     content_kind = "sizes"
+    plain_contents = (MATCHING,)
 
     ids: int
