@@ -149,7 +149,7 @@ class Survival(RecordsSettings, Weightable, FactorQuery):
         cluster: a column whose rows with one value at one site are dependent, for cluster-robust intervals and tests. By
             default the clusters are the source's persons, unless their rows only split one follow-up into intervals.
         median_method: for a curve that stays at exactly one half, whether the median is the ``"first"`` time of that
-            plateau, or its ``"midpoint"`` as in R. The defaults of 0.5 take the midpoint.
+            plateau, or its ``"midpoint"`` as in R.
     """
 
     time: str
