@@ -8,7 +8,6 @@ manual. A table stands between the comments ``<!-- generated: NAME -->`` and ``<
 from __future__ import annotations
 
 import ast
-import inspect
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -17,14 +16,11 @@ from typing import Any, Final
 from importlinter.api import read_configuration
 
 from docs.tools.format_versions import render_versions
-from hansa.config import registry
-from hansa.core.learner import batching, interface, optional
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PAGES: Final = (
     ROOT / "docs" / "architecture.md",
     ROOT / "docs" / "internals" / "packages.md",
-    ROOT / "docs" / "internals" / "learners.md",
     ROOT / "docs" / "reference" / "stored-formats.md",
     ROOT / "docs" / "reference" / "upgrading.md",
 )
@@ -65,58 +61,8 @@ def render_layers(contract_id: str) -> str:
     return "\n".join(rows)
 
 
-def render_contracts() -> str:
-    """Return the rule that each import contract enforces."""
-    rows = ["| Contract | Rule |", "|---|---|"]
-    for contract_id, contract in read_contracts().items():
-        rule = contract["name"].replace("separated by |", "of one layer")
-        rows.append(f"| `{contract_id}` | {rule}. |")
-    return "\n".join(rows)
-
-
-def list_interfaces() -> dict[str, list[str]]:
-    """Return the members of each learner interface, without those that it inherits."""
-    members = {}
-    for module in (interface, batching, optional):
-        for node in ast.parse(inspect.getsource(module)).body:
-            if isinstance(node, ast.ClassDef) and "Protocol" in map(ast.unparse, node.bases):
-                members[node.name] = [item.name for item in node.body if isinstance(item, ast.FunctionDef)]
-    return members
-
-
-def render_interfaces() -> str:
-    """Return each learner interface with the built-in learners that have all its members."""
-    names = list(registry.BUILT_IN["learners"])
-    learners = {name: registry.find("learners", name) for name in names}
-
-    rows = ["| Interface | Members | Learners that have them |", "|---|---|---|"]
-    for interface_name, members in list_interfaces().items():
-        implementing = [name for name in names if all(_has_member(learners[name], member) for member in members)]
-        lacking = [name for name in names if name not in implementing]
-        if not lacking:
-            summary = "all"
-        elif len(lacking) < len(implementing):
-            summary = f"all but {_format_names(lacking)}"
-        else:
-            summary = _format_names(implementing)
-        rows.append(f"| `{interface_name}` | {_format_names(members)} | {summary} |")
-
-    return "\n".join(rows)
-
-
-def _has_member(learner_class: type, member: str) -> bool:
-    return hasattr(learner_class, member) or member in getattr(learner_class, "__dataclass_fields__", {})
-
-
-def _format_names(names: list[str]) -> str:
-    return ", ".join(f"`{name}`" for name in names)
-
-
 TABLES: Final[Mapping[str, Callable[[], str]]] = {
     "packages": lambda: render_layers("layers"),
-    "deployment": lambda: render_layers("deployment"),
-    "contracts": render_contracts,
-    "interfaces": render_interfaces,
     "formats": render_versions,
 }
 

@@ -4,20 +4,8 @@ import pytest
 
 from docs.tools.architecture import PAGES, TABLES, refresh
 
-MAP, PACKAGES, LEARNERS, FORMATS, UPGRADING = PAGES
 
-
-@pytest.mark.parametrize(
-    "page",
-    [
-        MAP,
-        PACKAGES,
-        FORMATS,
-        UPGRADING,
-        pytest.param(LEARNERS, marks=pytest.mark.slow),
-    ],  # the last imports every learner's library
-    ids=lambda page: page.name,
-)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_tables_are_current(page):
     text = page.read_text(encoding="utf-8")
     assert refresh(text) == text, "run `python -m docs.tools.architecture`"
