@@ -133,3 +133,60 @@ def test_each_label_is_protected_on_its_own(rare):
     events, risks = wards[1]
     common_auc = roc_auc_score(events[:, common], risks[:, common])
     assert subgroups[1].metrics["roc_auc"] == pytest.approx(common_auc, abs=1e-3)
+
+
+def draw_wards(seed):
+    """Return a small ward and two large ones. Their risks are round, so that the wards have thresholds in common."""
+    wards = [draw(rows, seed=seed + rows) for rows in (70, 900, 1500)]
+    return [(events, np.floor(risks * 20) / 20 + 0.025) for events, risks in wards]
+
+
+def read_curve(assessment):
+    """Return the net benefit at each threshold as a count, which can be added up over subgroups."""
+    outcome = assessment.by_label[-1] if assessment.by_label else assessment
+    return {point.threshold: point.model * assessment.rows for point in outcome.risks.net_benefit}
+
+
+def count_between(thresholds, events, risks):
+    """Return the people of each class between neighbouring thresholds."""
+    edges = [0, *sorted(thresholds), 1]
+    return np.array([np.histogram(risks[events == outcome], edges)[0] for outcome in (False, True)])
+
+
+@pytest.mark.parametrize("outputs", [1, 2])
+@pytest.mark.parametrize("seed", range(4))
+def test_subtracting_decision_curves_sets_apart_no_few_people(seed, outputs):
+    wards = draw_wards(seed)
+    labelled = [(np.column_stack([events * 1.0] * 2), np.column_stack([risks] * 2)) for events, risks in wards]
+    result = assess_by_ward(wards if outputs == 1 else labelled, outputs)
+
+    assessments = [result, *(group.assessment for group in result.subgroups)]
+    whole, *curves = map(read_curve, assessments)
+
+    for ward, curve in zip(wards, curves, strict=True):
+        others = [other for other in curves if other is not curve]
+        derived = {cut: whole[cut] - sum(other[cut] for other in others) for cut in set(whole).intersection(*others)}
+
+        # What a reader knows of this ward is true, and still a curve.
+        events, risks = ward
+        known = derived | curve
+        for cut, benefit in known.items():
+            assert benefit == pytest.approx(np.where(events, 1, -cut / (1 - cut)) @ (risks >= cut), abs=0.01)
+        assert curve
+
+        counts = count_between(known, events, risks)
+        assert not ((counts > 0) & (counts < 5)).any()
+
+    # The sum of the subgroups' curves must not cut the whole's steps finer either.
+    assert set(curves[0]).intersection(*curves[1:]) <= set(whole)
+
+
+def test_a_subgroup_that_no_threshold_may_divide_leaves_the_others_no_curve():
+    spread = np.array([1e-6, 1 - 1e-6] * 5)
+    tiny = np.arange(10) < 5, spread
+    result = assess_by_ward([tiny, draw(seed=1), draw(seed=2)])
+
+    assert result.risks.net_benefit
+    for group in result.subgroups:
+        assert group.assessment.events and not group.assessment.risks.net_benefit
+        assert "no decision curve" in group.assessment.caveats[-1]

@@ -66,8 +66,14 @@ def measure_risks(histogram: Array, cuts: Sequence[int], *, has_independent_rows
         brier=_round(squared_errors / weights.sum()),
         intercept=intercept,
         slope=slope,
-        net_benefit=[_compute_net_benefit(histogram, cut, float(edges[cut])) for cut in sorted(cuts)],
+        net_benefit=trace_net_benefit(histogram, cuts),
     )
+
+
+def trace_net_benefit(histogram: Array, cuts: Sequence[int]) -> list[NetBenefit]:
+    """Return the decision curve of a histogram, with a point at each cut."""
+    edges = make_edges(histogram.shape[1])
+    return [_compute_net_benefit(histogram, cut, float(edges[cut])) for cut in sorted(cuts)]
 
 
 def _compute_net_benefit(histogram: Array, cut: int, threshold: float) -> NetBenefit:

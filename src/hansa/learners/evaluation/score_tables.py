@@ -7,7 +7,7 @@ take their steps from one list of *cuts*. A cut is the index of the first bin ab
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import numpy as np
@@ -28,19 +28,23 @@ def choose_cuts(counts: Array, min_count: int) -> list[int]:
 
     The candidates are round thresholds and quantiles of all scores, so that no cut is placed at a rare class's row.
     """
-    bins = counts.shape[1]
+    round_cuts = find_bins(np.array(ROUND_THRESHOLDS), counts.shape[1])
+    return select_cuts(counts, [*round_cuts, *_find_quantile_cuts(counts, np.array(_QUANTILES))], min_count)
+
+
+def select_cuts(counts: Array, candidates: Iterable[int], min_count: int) -> list[int]:
+    """Return the candidates, taken in turn, that leave each histogram in ``counts`` no step of 1 to ``min_count - 1`` rows."""
     below = np.pad(counts.cumsum(axis=1), ((0, 0), (1, 0)))
-    candidates = [*find_bins(np.array(ROUND_THRESHOLDS), bins), *_find_quantile_cuts(counts, np.array(_QUANTILES))]
 
     cuts = []
-    boundaries = [0, bins]
+    boundaries = [0, counts.shape[1]]
     for cut in map(int, candidates):
         if cut in boundaries:
             continue
 
         place = bisect(boundaries, cut)
 
-        # With four numbers, Python's own integers are much faster than arrays.
+        # With so few numbers, Python's own integers are much faster than arrays.
         lower = [int(side[cut] - side[boundaries[place - 1]]) for side in below]
         upper = [int(side[boundaries[place]] - side[cut]) for side in below]
         if any(lower) and any(upper) and not any(0 < count < min_count for count in lower + upper):

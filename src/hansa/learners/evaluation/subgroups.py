@@ -19,6 +19,9 @@ from hansa.core.examples import Examples, Shard, join_examples
 from hansa.core.tensor import Array
 from hansa.learners.evaluation.finished_models import Model, predict_rows
 from hansa.learners.evaluation.label_means import average_labels
+from hansa.learners.evaluation.risk_figures import trace_net_benefit
+from hansa.learners.evaluation.score_grid import find_bins
+from hansa.learners.evaluation.score_tables import select_cuts
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
 
 UNNAMED: Final = ""
@@ -168,9 +171,9 @@ def add_subgroups(
         return structs.replace(whole, caveats=[*whole.caveats, reason])
 
     if parts[0].layout.is_multilabel:
-        results = _protect_labels(parts, results, whole.min_rows)
+        results = _protect_labels(whole, parts, results)
     else:
-        results = _protect(parts, results, whole.min_rows)
+        results = _protect(whole, parts, results)
 
     subgroups = [
         Subgroup(name, structs.replace(result, curves=[], thresholds=[], confusion=[], calibration=[]))
@@ -185,11 +188,12 @@ def add_subgroups(
     return structs.replace(whole, by=column, subgroups=subgroups, caveats=caveats)
 
 
-def _protect(parts: Sequence[ScoreTotals], results: Sequence[Assessment], min_rows: int) -> list[Assessment]:
+def _protect(whole: Assessment, parts: Sequence[ScoreTotals], results: Sequence[Assessment]) -> list[Assessment]:
     """Return the subgroups' results for one outcome, without those from which the count of a small class follows."""
+    min_rows = whole.min_rows
     hidden = _choose_hidden(parts, min_rows)
     if not hidden:
-        return list(results)
+        return _share_thresholds(whole, parts, results)
 
     protected = []
     for index, result in enumerate(results):
@@ -204,17 +208,18 @@ def _protect(parts: Sequence[ScoreTotals], results: Sequence[Assessment], min_ro
     return protected
 
 
-def _protect_labels(parts: Sequence[ScoreTotals], results: Sequence[Assessment], min_rows: int) -> list[Assessment]:
+def _protect_labels(whole: Assessment, parts: Sequence[ScoreTotals], results: Sequence[Assessment]) -> list[Assessment]:
     """Return a multi-label model's results with each label protected on its own, so that a rare one hides no other."""
     # A subgroup whose totals could not be assessed has no labels, and gets none back.
     n_labels = parts[0].layout.outputs
+    whole_labels = whole.by_label or [whole] * n_labels
     labels_by_subgroup = [result.by_label or [result] * n_labels for result in results]
 
     subgroups_by_label = []
     for label in range(n_labels):
         label_parts = [part.split()[label] for part in parts]
         label_results = [labels[label] for labels in labels_by_subgroup]
-        subgroups_by_label.append(_protect(label_parts, label_results, min_rows))
+        subgroups_by_label.append(_protect(whole_labels[label], label_parts, label_results))
 
     # The means are taken again, because a withheld label's figures would follow from them.
     protected = []
@@ -222,6 +227,35 @@ def _protect_labels(parts: Sequence[ScoreTotals], results: Sequence[Assessment],
         averaged = average_labels(result, labels) if result.by_label else result
         protected.append(structs.replace(averaged, caveats=result.caveats))
     return protected
+
+
+def _share_thresholds(
+    whole: Assessment, parts: Sequence[ScoreTotals], results: Sequence[Assessment]
+) -> list[Assessment]:
+    """Return the subgroups' results with decision curves at the same thresholds, all of which the whole's curve has too.
+
+    The whole's curve minus the other subgroups' is a subgroup's own, and the sum of the subgroups' is the whole's. So a
+    threshold is shown only if it sets apart no few people of a class in any subgroup, even in one that has no curve.
+    """
+    if not whole.min_rows or not any(result.risks for result in results):
+        return list(results)
+
+    counts = np.concatenate([part.get_tables(weighted=False)[0][-1] for part in parts])  # (2 * subgroups, bins)
+    thresholds = [] if whole.risks is None else [point.threshold for point in whole.risks.net_benefit]
+    min_count = max(part.find_min_count(whole.min_rows) for part in parts)
+    cuts = select_cuts(counts, find_bins(np.array(thresholds), counts.shape[1]), min_count)
+    caveats = [] if cuts else ["there is no decision curve, because each threshold would set a few people apart"]
+
+    shared = []
+    for part, result in zip(parts, results, strict=True):
+        if result.risks is None:
+            shared.append(result)
+            continue
+
+        histograms, _ = part.get_tables(weighted=True)
+        risks = structs.replace(result.risks, net_benefit=trace_net_benefit(histograms[-1], cuts))
+        shared.append(structs.replace(result, risks=risks, caveats=[*result.caveats, *caveats]))
+    return shared
 
 
 def _drop_threshold_figures(result: Assessment) -> Assessment:
