@@ -42,7 +42,7 @@ def structure(page: str) -> tuple[set[str], set[str]]:
 
 @pytest.mark.parametrize("name", INJECTIONS)
 def test_injected_name_adds_no_markup(tmp_path: Path, name: str) -> None:
-    harmless = report(write_run_named(tmp_path / "harmless", "name"))
+    harmless = report(write_run_named(tmp_path / "harmless", "a name that is long enough to wrap" * 3))
     page = report(write_run_named(tmp_path / "hostile", name))
     assert structure(page)[0] <= structure(harmless)[0]
     assert structure(page)[1] <= structure(harmless)[1]
@@ -187,7 +187,7 @@ def test_diverged_party_ranks_worst(tmp_path: Path) -> None:
     parties["lost"] = {"accuracy": None, "examples": 1.0}
     page = report(write(tmp_path, [record(0, {}, parties=parties)]))
     assert "not finite" in page and 'class="marked"' not in page
-    names = re.findall(r"<title>(p\d|lost)</title>", page)
+    names = re.findall(r'text-anchor="end">(p\d|lost)</text>', page)
     assert names[0] == "lost" and len(names) == 6
 
 

@@ -17,7 +17,7 @@ from hansa.presentation.answer_view import (
 )
 from hansa.presentation.baseline_table import FORMATTED, make_baseline_table
 from hansa.presentation.effects import MODEL_KINDS, format_term, list_group_models, list_shown_remarks
-from hansa.presentation.html_blocks import EMPTY, paragraph, paragraphs, table
+from hansa.presentation.html_blocks import EMPTY, collapsible, paragraph, paragraphs, table
 from hansa.presentation.incomplete_answers import drop_gaps, select_gaps
 from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.number_formats import DASH, explain_mark, format_cell
@@ -96,8 +96,9 @@ def render_table(answer: AnswerView, *, is_folded: bool = False) -> Markup:
     if short_form is None and not is_folded:
         return _render_cells(answer)
 
-    short_table = EMPTY if short_form is None else _render_cells(short_form)
-    return short_table + render_macro("blocks.html", "collapsible", "All numbers", _render_cells(answer))
+    if short_form is None:
+        return collapsible("All numbers", _render_cells(answer))
+    return _render_cells(short_form) + collapsible("All numbers", _render_cells(answer), "extra")
 
 
 def _render_cells(answer: AnswerView) -> Markup:
@@ -194,7 +195,8 @@ class _Page:
             shown_name = self._labels.name_term(format_term(name)) if is_pooled_term else name
             title = self._labels.name_table((*path, shown_name))
             if answer.is_covariance(name) or further.kind == CURVE:
-                appendices.append(render_macro("answer.html", "appendix", title, _render_cells(arrange_model(further))))
+                content = _render_cells(arrange_model(further))
+                appendices.append(render_macro("answer.html", "appendix", title, content, "extra"))
                 continue
 
             if answer.kind == "table_one":  # its short form has the lines and tests that matter

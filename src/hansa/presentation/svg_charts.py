@@ -24,6 +24,8 @@ from itertools import pairwise
 from operator import itemgetter
 from typing import Final, NamedTuple, final
 
+from hansa.presentation.chart_labels import LINE_HEIGHT, measure_label, wrap_label
+
 WIDTH: Final = 440
 """Width of the viewBox; the rendered chart scales to its container."""
 
@@ -44,6 +46,10 @@ STYLES: Final = 3 * COLOURS
 
 _MAX_ALT_ROWS: Final = 10
 """The maximum number of rows described in a chart's ARIA label."""
+_ROW_NAME_WIDTH: Final = 210
+"""A row's name wraps at this width."""
+_MAX_LABEL_CHARS: Final = 300
+"""Only a longer label is shortened, which bounds the size of a chart."""
 
 PALETTE: Final = ("#0b6bb5", "#c4460a", "#1a7f4b", "#a3348f", "#8a6a00", "#4d5866")
 _DARK: Final = ("#5cb3f2", "#f58a55", "#55c98d", "#e07fcf", "#d9b534", "#a9b4c0")
@@ -272,22 +278,15 @@ def bars(
             return format_value(value)
         return f"{value:,.4f}" if shows_decimals else number(value)
 
-    row_height = 17
     value_label_width = 52
-    frame = Frame(
-        left=_measure_row_names(values),
-        top=24,
-        right=WIDTH - value_label_width,
-        bottom=24 + row_height * len(values),
-        x=x_range,
-        y=Interval(0, 1),
-    )
+    names = _draw_row_names(values, top=24, row_height=17)
+    frame = Frame(names.width, 24, WIDTH - value_label_width, names.bottom, x=x_range, y=Interval(0, 1))
 
     parts = []
     alt_text = []
     for row, (name, value) in enumerate(values.items()):
-        middle = frame.top + row * row_height + row_height / 2
-        parts.append(_draw_row_name(name, frame.left, middle))
+        middle = names.middles[row]
+        parts.append(names.parts[row])
 
         end = frame.scale_x(0)  # The label follows the bar's right end, or the baseline if there is no bar.
         if is_plottable(value):
@@ -303,19 +302,32 @@ def bars(
 
     if len(values) > _MAX_ALT_ROWS:
         alt_text.append(f"and {len(values) - _MAX_ALT_ROWS} more")
-    return wrap_svg(title, 30 + row_height * len(values), parts, "; ".join(alt_text))
+    return wrap_svg(title, int(names.bottom) + 6, parts, "; ".join(alt_text))
 
 
-def _measure_row_names(names: Iterable[str]) -> float:
-    """Return the width of the column of row names."""
-    widest = max((estimate_width(shorten(name, 24)) for name in names), default=0.0)
-    return min(150.0, 10 + widest)
+class _RowNames(NamedTuple):
+    """The names to the left of a chart's rows: their elements, each row's middle, and the room that they take."""
+
+    parts: list[str]
+    middles: list[float]
+    width: float
+    bottom: float
 
 
-def _draw_row_name(name: str, left: float, middle: float) -> str:
-    """Draw a row's name to the left of the plot area, shortened, with the whole name as its tooltip."""
-    position = f'x="{left - 6:.1f}" y="{middle + 4:.1f}"'
-    return f'<text {position} text-anchor="end"><title>{text(name)}</title>{text(shorten(name, 24))}</text>'
+def _draw_row_names(names: Iterable[str], top: float, row_height: float) -> _RowNames:
+    """Draw the names from ``top`` down. A row grows by the further lines of its name."""
+    labels = [split_label(name, _ROW_NAME_WIDTH) for name in names]
+    width = 10 + max((measure_label(line) for label in labels for line in label), default=0.0)
+
+    parts = []
+    middles = []
+    for label in labels:
+        height = row_height + LINE_HEIGHT * (len(label) - 1)
+        parts.append(_draw_label(label, width - 6, top + row_height / 2 + 4, ' text-anchor="end"'))
+        middles.append(top + height / 2)
+        top += height
+
+    return _RowNames(parts, middles, width, top)
 
 
 def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Sequence[int], x_label: str) -> str:
@@ -330,16 +342,16 @@ def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Seque
     >>> matrix("took part", {"north": [True, None]}, [1, 2], "round").count('class="bar"')
     1
     """
-    left = _measure_row_names(rows)
-    row_height = 15
+    names = _draw_row_names(rows, top=22.5, row_height=15)
+    left = names.width
     cell_width = (WIDTH - 12 - left) / max(1, len(columns))
 
     mark_size = min(cell_width * 0.8, 10.0)
     parts = []
     alt_text = []
     for row, (name, cells) in enumerate(rows.items()):
-        middle = 30 + row * row_height
-        parts.append(_draw_row_name(name, left, middle))
+        middle = names.middles[row]
+        parts.append(names.parts[row])
 
         for column, cell in enumerate(cells):
             if cell is not None:
@@ -353,7 +365,7 @@ def matrix(title: str, rows: Mapping[str, Sequence[bool | None]], columns: Seque
             alt_text.append(f"{name}: {n_squares} of {n_marks}")
 
     # The axis names its first and its last column.
-    bottom = 36 + row_height * len(rows)
+    bottom = int(names.bottom) + 14
     first_label = text(f"{x_label} {columns[0]:,}")
     parts.append(f'<text class="minor" x="{left:.1f}" y="{bottom}" text-anchor="start">{first_label}</text>')
     if len(columns) > 1:
@@ -657,13 +669,37 @@ def estimate_width(value: str) -> float:
     return 6.3 * len(value)
 
 
-def wrap_svg(title: str, height: int, parts: Sequence[str], alt_text: str = "") -> str:
-    """Wrap elements in an ``<svg>``; ``alt_text`` describes the chart for screen readers."""
-    head = f'<text class="title" x="0" y="13">{text(shorten(title, 60))}</text>'
+def split_label(label: str, width: float) -> list[str]:
+    """Return the lines of a label from the data."""
+    return wrap_label(shorten(label, _MAX_LABEL_CHARS), width)
+
+
+def _draw_label(label: Sequence[str], x: float, y: float, attributes: str = "") -> str:
+    """Draw the lines of a label, the first of them at (x, y)."""
+    first, *others = label
+    further_lines = "".join(f'<tspan x="{x:.1f}" dy="1.18em">{text(line)}</tspan>' for line in others)
+    return f'<text x="{x:.1f}" y="{y:.1f}"{attributes}>{text(first)}{further_lines}</text>'
+
+
+def wrap_svg(title: str, height: int, parts: Sequence[str], alt_text: str = "", *, key: Sequence[str] = ()) -> str:
+    """Wrap elements in an ``<svg>``. ``alt_text`` describes the chart for screen readers, and ``key`` goes below it."""
+    body = "".join(parts)
+    for entry in key:
+        entry_lines = split_label(entry, WIDTH)
+        body += _draw_label(entry_lines, 0, height + 10)
+        height += LINE_HEIGHT * len(entry_lines) + 2
+
+    # A title is bold and larger, so fewer of its letters fit on a line.
+    title_lines = split_label(title, 0.8 * WIDTH)
+    shift = 16 * (len(title_lines) - 1)
+    if shift:
+        body = f'<g transform="translate(0 {shift})">{body}</g>'
+
+    head = _draw_label(title_lines, 0, 13, ' class="title"')
     label = f"{title}. {alt_text}" if alt_text else title
     return (
-        f'<svg class="chart" role="img" aria-label="{text(label)}" viewBox="0 0 {WIDTH} {height}" '
-        f'xmlns="http://www.w3.org/2000/svg">{head}{"".join(parts)}</svg>'
+        f'<svg class="chart" role="img" aria-label="{text(label)}" viewBox="0 0 {WIDTH} {height + shift}" '
+        f'xmlns="http://www.w3.org/2000/svg">{head}{body}</svg>'
     )
 
 
@@ -678,16 +714,17 @@ def draw_legend(series: Sequence[Series]) -> tuple[str, float]:
     x = 0.0
     y = 30.0
     for style, curve in zip(list_styles(series), series, strict=True):
-        short = shorten(curve.name, 40)
-        entry_width = 34 + estimate_width(short)
+        label = split_label(curve.name, WIDTH - 34)
+        entry_width = 34 + estimate_width(label[0]) if len(label) == 1 else WIDTH
         if x > 0 and x + entry_width > WIDTH:
             x = 0.0
             y = y + 16
 
         parts.append(
             f'<line class="s{style}" x1="{x:.1f}" x2="{x + 22:.1f}" y1="{y - 4:.1f}" y2="{y - 4:.1f}"/>'
-            f'<text x="{x + 27:.1f}" y="{y:.1f}">{text(short)}</text>'
+            + _draw_label(label, x + 27, y)
         )
+        y += LINE_HEIGHT * (len(label) - 1)
         x += entry_width + 8
 
     return "".join(parts), y + 4

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from hansa.presentation.chart_labels import abbreviate_labels, measure_label
 from hansa.presentation.svg_charts import (
     HEIGHT,
     WIDTH,
@@ -24,7 +25,6 @@ from hansa.presentation.svg_charts import (
     list_styles,
     number,
     render_empty,
-    shorten,
     split_segments,
     text,
     ticks,
@@ -33,6 +33,7 @@ from hansa.presentation.svg_charts import (
 
 MAX_ROWS: Final = 40
 """The maximum number of rows and of columns in a heat map."""
+_MAX_LABEL_WIDTH: Final = 120
 
 
 def draw_heatmap(
@@ -63,20 +64,23 @@ def draw_heatmap(
     full = max((value for row in cells for value in row if is_plottable(value)), default=0.0) or 1.0
 
     row_axis, column_axis = axes
-    grid = _lay_out_grid(rows, columns, row_axis, column_axis)
+    labels, key = abbreviate_labels([*rows, *columns], _MAX_LABEL_WIDTH)
+    row_labels = labels[: len(rows)]
+    column_labels = labels[len(rows) :]
+    grid = _lay_out_grid(row_labels, column_labels, row_axis, column_axis)
     left, top, width, height, _ = grid
 
     parts = [
         _draw_text((left + WIDTH - 12) / 2, 36, column_axis, "middle", 'class="minor"'),
         _draw_y_label(row_axis, top + height * len(rows) / 2),
-        *_draw_column_labels(columns, grid),
+        *_draw_column_labels(column_labels, grid),
     ]
 
     font = 'class="large"' if len(columns) <= 4 else ""
     described = []
     for row, (row_name, values) in enumerate(zip(rows, cells, strict=False)):
         y = top + height * row
-        parts.append(_draw_text(left - 6, y + height / 2 + 4, shorten(row_name, 18), "end"))
+        parts.append(_draw_text(left - 6, y + height / 2 + 4, row_labels[row], "end"))
 
         for column, (column_name, value) in enumerate(zip(columns, values, strict=False)):
             label = format_value(value) if is_plottable(value) else "–"
@@ -94,7 +98,7 @@ def draw_heatmap(
             if estimate_width(label) < width:
                 parts.append(_draw_text(x + width / 2, y + height / 2 + 4, label, "middle", font))
 
-    return wrap_svg(title, int(top + height * len(rows) + 8), parts, "; ".join(described[:16]))
+    return wrap_svg(title, int(top + height * len(rows) + 8), parts, "; ".join(described[:16]), key=key)
 
 
 class _Grid(NamedTuple):
@@ -110,11 +114,11 @@ class _Grid(NamedTuple):
 def _lay_out_grid(rows: Sequence[str], columns: Sequence[str], row_axis: str, column_axis: str) -> _Grid:
     """Fit the cells into the space that the axes' titles and the labels leave."""
     row_axis_width = 18 if row_axis else 0
-    left = 10 + row_axis_width + max(estimate_width(shorten(name, 18)) for name in rows)
+    left = 10 + row_axis_width + max(map(measure_label, rows))
     cell_width = (WIDTH - 12 - left) / len(columns)
     cell_height = max(12.0, min(cell_width, 220 / len(rows), 90.0))
 
-    label_width = max(estimate_width(shorten(name, 18)) for name in columns)
+    label_width = max(map(measure_label, columns))
     has_upright_labels = label_width > cell_width
     column_axis_height = 16 if column_axis else 0
     label_height = label_width + 4 if has_upright_labels else 16
@@ -130,9 +134,9 @@ def _draw_column_labels(columns: Sequence[str], grid: _Grid) -> list[str]:
         x = grid.left + grid.cell_width * (column + 0.5)
         if grid.has_upright_labels:
             rotation = f'transform="rotate(-90 {x + 4:.1f} {y:.1f})"'
-            parts.append(_draw_text(x + 4, y, shorten(name, 18), "start", rotation))
+            parts.append(_draw_text(x + 4, y, name, "start", rotation))
         else:
-            parts.append(_draw_text(x, y, shorten(name, 18), "middle"))
+            parts.append(_draw_text(x, y, name, "middle"))
     return parts
 
 

@@ -155,7 +155,7 @@ def _draw_effect(effect: Effect) -> Markup:
     changes = np.flatnonzero(np.diff(effect.values)).tolist()
     if len(edges) > 1 and len(changes) != 1:
         points = [(edge, values[index + side]) for index, edge in enumerate(edges) for side in (0, 1)]
-        return captioned(svg_charts.lines(name, [Series("effect", points)], name), caption)
+        return captioned(svg_charts.lines(name, [Series("effect", points)], "value"), caption)
 
     if edges:
         edge = number(edges[changes[0] if changes else 0])

@@ -32,7 +32,6 @@ from hansa.presentation.html_blocks import (
     chart_grid,
     key_value_table,
     paragraph,
-    paragraphs,
     preformatted,
     table,
 )
@@ -364,7 +363,8 @@ def _format_percentage(part: float, whole: float) -> str:
     return "< 1%" if 0 < part / whole < 0.005 else f"{part / whole:.0%}"
 
 
-def _render_failures(run: SavedRun) -> Markup:
+def render_failures(run: SavedRun) -> Markup:
+    """Return the table of the parties' errors."""
     failures = run.table("failures")
     rows = list(failures.items())[:MAX_ROWS]
     return key_value_table(rows, ("participant", "error")) + _truncation_note(len(failures), len(rows), "status.json")
@@ -431,12 +431,6 @@ def _render_environment(run: SavedRun) -> Markup:
     return rows
 
 
-def _render_threats(run: SavedRun) -> Markup:
-    if run.statement is None:
-        return EMPTY
-    return paragraphs(run.statement.threats)
-
-
 def _in_any_round(get_content: Callable[[RoundRecord], object]) -> Callable[[SavedRun], bool]:
     """Return a predicate for whether any of a run's records has the given content."""
     return lambda run: any(map(get_content, run.records))
@@ -483,14 +477,12 @@ DETAILS: Final[Mapping[str, Detail]] = {
         has_content=lambda run: run.traffic,
         render=lambda run: _render_emulation(run) + _render_traffic(run.traffic),
     ),
-    "errors": Detail("Errors", has_content=lambda run: run.table("failures"), render=_render_failures),
     "notes": Detail(
         "Notes",
         has_content=lambda run: run.unread or any(record.note for record in run.records),
         render=_render_notes,
     ),
-    # These two are so cheap to render that rendering serves as their check.
-    "threats": Detail("Threat model", has_content=_render_threats, render=_render_threats),
+    # This one is so cheap to render that rendering serves as its check.
     "plan": Detail("Plan file", has_content=_render_plan, render=_render_plan),
     "defaults": Detail(
         "Default settings",

@@ -17,7 +17,7 @@ from hansa.artifacts import emulation_labels
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.plurals import format_count
 from hansa.core.protocol import OBSERVER
-from hansa.presentation.html_blocks import EMPTY, key_value_table, paragraph
+from hansa.presentation.html_blocks import EMPTY, key_value_table, paragraph, paragraphs
 from hansa.presentation.plain_words import PlainWords
 from hansa.presentation.templating import render
 from hansa.privacy.statement import Disclosure, Statement
@@ -26,6 +26,7 @@ from hansa.reporting.units import size
 
 _HUB: Final = "hub"
 _MAX_MACHINES: Final = 6
+_MAX_LARGEST: Final = 4
 
 
 def render_disclosures(run: SavedRun) -> Markup:
@@ -51,10 +52,26 @@ def render_disclosures(run: SavedRun) -> Markup:
         reword = PlainWords(facts.get_min_rows(run)).replace_settings
 
     guarantee = _render_guarantee(statement, "Guarantee" if started else "Planned guarantee", reword)
-    exposure = facts.summarize_exposure(run)
-    if exposure:
-        guarantee = paragraph(reword(exposure)) + guarantee
-    return guarantee + render("report/disclosures.html", lead=lead, cards=cards, effects=facts.list_stage_effects(run))
+    flows = render(
+        "report/disclosures.html",
+        lead=lead,
+        cards=cards,
+        effects=facts.list_stage_effects(run),
+        threats=paragraphs(statement.threat_models),
+    )
+    return paragraph(statement.caveat) + guarantee + flows
+
+
+def list_largest(run: SavedRun) -> list[str]:
+    """Return a clause on each of the few classes of messages that carried the most bytes."""
+    declared = () if run.statement is None else run.statement.disclosures
+    sent = [item for item in declared if item.receiver != OBSERVER and _was_sent(run, item)]
+    sent.sort(key=lambda item: -run.get_traffic(item.message).get("bytes", 0))
+
+    clauses = [
+        f"{'each' if item.several else 'the'} {name_role(run, item.receiver)} got {item.discloses}" for item in sent
+    ]
+    return list(dict.fromkeys(clauses))[:_MAX_LARGEST]
 
 
 def _introduce(run: SavedRun, any_sent: bool, any_possible: bool) -> tuple[str, str]:
@@ -101,7 +118,7 @@ def _list_machines(run: SavedRun, role: str) -> list[str]:
     return list(dict.fromkeys(hosts.get(party, party) for party in parties))
 
 
-def _name_role(run: SavedRun, role: str) -> str:
+def name_role(run: SavedRun, role: str) -> str:
     """Return a role's name with its machines, if they are few."""
     machines = _list_machines(run, role)
     if 0 < len(machines) <= _MAX_MACHINES:
@@ -115,7 +132,7 @@ def _list_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -> 
     cards = []
     for receiver in dict.fromkeys(disclosure.receiver for disclosure in disclosures):
         received = [disclosure for disclosure in disclosures if disclosure.receiver == receiver]
-        name = _name_role(run, receiver)
+        name = name_role(run, receiver)
         if receiver == OBSERVER:
             owner = run.table("settings").get("owner")
             name = f"run's owner ({owner})" if owner else "run's owner"

@@ -92,7 +92,7 @@ def explain_headline(run: SavedRun, assessment: Assessment) -> list[str]:
         sentences.append("It is too narrow for a skewed outcome, such as costs, where a few large values decide R².")
     if assessment.within_sites is not None:
         sentences.append(
-            "This figure also rewards telling the sites apart. The one within sites compares only people of the same site."
+            "The overall figure also rewards telling the sites apart. That within sites compares only people of one site."
         )
     if assessment.chose_stopping_round:
         sentences.append("These rows also decided when to stop training, which can flatter the model a little.")

@@ -14,13 +14,13 @@ from hansa.artifacts import metric_series
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.plurals import format_count
 from hansa.errors import join_names
-from hansa.presentation.html_blocks import EMPTY, paragraph, table
+from hansa.presentation.html_blocks import EMPTY, collapsible, paragraph, table
 from hansa.presentation.templating import render_macro
 from hansa.reporting import facts, fleet
-from hansa.reporting.details import render_party_charts
+from hansa.reporting.details import render_failures, render_party_charts
 from hansa.reporting.robust_verdicts import OUTLIER_SCORE, summarize_verdicts
 
-MAX_NAMES: Final = 40
+MAX_NAMES: Final = 100
 """The maximum number of parties listed by name."""
 _MAX_OUTLIERS: Final = 8
 """The maximum number of outlying or excluded parties named in the summary."""
@@ -44,7 +44,8 @@ def render_participants(run: SavedRun, recent: int | None) -> Markup:
 
     failures = run.table("failures")
     if failures:
-        parts.append(paragraph(f"{format_count(len(failures), 'participant')} raised an error; see Errors below."))
+        parts.append(paragraph(f"{format_count(len(failures), 'participant')} raised an error."))
+        parts.append(collapsible("Errors", render_failures(run)))
 
     parts += [_render_outliers(run, recent), _render_exclusions(run)]
     chart = _render_quality(run)

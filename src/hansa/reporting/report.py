@@ -1,8 +1,9 @@
 """Generate a run's self-contained HTML report from its folder.
 
-The result comes first: the model's quality, what the sites gain, and the curves. Then follow its thresholds and columns, the
-participants, the guarantee and the cost. Messages and settings are folded. The Content Security Policy forbids scripts and external
-resources, and party and plan names are always escaped.
+A summary comes first, and then the result: the model's quality, what the sites gain, and the curves. Then follow its thresholds
+and columns, the participants, the guarantee and the cost. Messages and settings are folded on a screen. In print, only the
+technical details and an answer's unrounded numbers stay folded, so no text may refer to them. The Content Security Policy forbids
+scripts and external resources, and party and plan names are always escaped.
 
 The console shows the same sections live. It passes ``at``, the URL prefix of the run's pages, which is empty for the
 static report. A folder may be incomplete, so :mod:`hansa.reporting.facts` derives what the
@@ -75,6 +76,7 @@ from hansa.reporting.model_comparison import render_model_comparison
 from hansa.reporting.participants import render_participants
 from hansa.reporting.privacy_cost import describe_saved_cost
 from hansa.reporting.scorecard import render_scorecard
+from hansa.reporting.summary import render_summary
 from hansa.reporting.training_alone import render_overall, render_own
 from hansa.reporting.units import duration, short_duration, size
 
@@ -85,6 +87,8 @@ _ETA_WINDOW: Final = 20
 """The number of recent rounds used to estimate the remaining time."""
 _NO_METRIC: Final = "the run reported no evaluation metric"
 _NO_END_RECORDED: Final = "no final status: the run is in progress, or its process was killed and it can be resumed"
+_MAX_CAUSE_CHARS: Final = 600
+"""A longer cause would push the result off the first printed page, so it has a section of its own."""
 _MIN_SAVING_RATIO: Final = 0.99
 """An update counts as compressed only if it is smaller than this fraction of the model."""
 _OVERHEAD_RATIO: Final = 1.2
@@ -169,9 +173,12 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, Markup]:
         withheld = answers.render_withheld(run)
         methods = answers.render_methods(run)
 
+    header, long_cause = _render_header(run, live=bool(at))
     return {
-        "head": _render_header(run, live=bool(at)),
+        "head": header,
+        "summary": render_summary(run),
         "result": section("Result", result),
+        "cause": section("The cause in full", long_cause),
         "scorecard": section("The scorecard", render_scorecard(run)),
         "subgroups": section("Decision curves by subgroup", model_quality.render_subgroup_curves(assessments)),
         "effects": section("The effect of each column", render_effects(run)),
@@ -188,8 +195,11 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, Markup]:
     }
 
 
-def _render_header(run: SavedRun, live: bool) -> Markup:
-    """Render the run's name and status; ``live`` is whether the console shows it, and keeps it up to date."""
+def _render_header(run: SavedRun, live: bool) -> tuple[Markup, Markup]:
+    """Render the run's name and status, and the cause if it is too long to stand there.
+
+    ``live`` is whether the console shows the run, and keeps it up to date.
+    """
     status = facts.get_status(run)
     if run.secure_sum_emulation:
         origin = "simulated with emulated secure sums"
@@ -214,18 +224,22 @@ def _render_header(run: SavedRun, live: bool) -> Markup:
         words = make_plain_words(run)
         full_text = f"{cause}. Hint: {remedy}" if remedy else cause
         if words.replace_settings(full_text) != full_text:
-            advice = collapsible("For the analyst: the cause with its settings and remedy", paragraph(full_text))
+            advice = collapsible(
+                "For the analyst: the cause with its settings and remedy", paragraph(full_text), "extra"
+            )
             cause = words.reword(cause)
             remedy = None
 
-    return render(
+    is_cause_long = len(cause) > _MAX_CAUSE_CHARS
+    header = render(
         "report/header.html",
         name=run.name,
         subtitle=f"{facts.get_kind(run).title}, {origin}{date}",
         status=status,
         tone=facts.STATUS_CLASSES.get(status, "open"),
         line=line,
-        cause=cause,
+        cause=cause[:_MAX_CAUSE_CHARS],
+        is_cause_long=is_cause_long,
         in_progress=in_progress,
         done=done,
         planned=planned,
@@ -235,6 +249,7 @@ def _render_header(run: SavedRun, live: bool) -> Markup:
         purpose=facts.read_settings(run).get("purpose"),
         is_snapshot=not (live or run.virtual or status in facts.ENDED),
     )
+    return header, paragraph(cause) if is_cause_long else EMPTY
 
 
 def _describe_status(run: SavedRun, status: str, done: int, in_progress: bool) -> tuple[str, str]:
@@ -536,18 +551,12 @@ def _explain_no_result(run: SavedRun) -> str:
 
 
 def _render_configuration(run: SavedRun) -> Markup:
-    """Render the plan's main settings: the method and the model, or the query, and then the data and the rounds."""
+    """Render the plan's main settings that the summary lacks: those of the query, the data and the rounds."""
     plan = facts.read_settings(run)
     protocol = get_table(plan, "protocol")
     query, query_settings = facts.get_query(run)
-    method = protocol.get("name") if run.statement is None else run.statement.method
 
-    # Empty values are not shown.
-    rows: dict[str, object] = {
-        "Method": "" if query else method,
-        "Model": _describe_model(run, get_table(plan, "learner")),
-        "Query": facts.look_up("queries", query).summary or query,
-    }
+    rows: dict[str, object] = {}  # Empty values are not shown.
     if query == "study":
         rows |= {f"Study: {name}": line for name, line in format_study({**query_settings, "name": query}).items()}
     else:
@@ -558,29 +567,16 @@ def _render_configuration(run: SavedRun) -> Markup:
 
     if query:
         rows["Minimum cell size"] = facts.get_min_rows(run)
+    elif facts.get_kind(run).layout != "vertical" and (parameters := run.number("parameters")):
+        rows["Model"] = format_count(parameters, "parameter")
     rows["Data"] = facts.describe_data(run)
     rows["Data versions"] = facts.describe_data_versions(run)
     rows["Rounds"] = _describe_rounds(run, protocol, query_settings)
-    rows["Submitted by"] = run.table("settings").get("owner")
     rows["Run ID"] = run.table("settings").get("run")
 
-    unfolded = ("Query", "Minimum cell size", "Data") if query else ("Model", "Data")
+    unfolded = ("Minimum cell size", "Data") if query else ("Data",)
     visible = {label: rows.pop(label) for label in unfolded}
     return definition_list(visible) + collapsible("Main settings", definition_list(rows))
-
-
-def _describe_model(run: SavedRun, learner: Mapping[str, Any]) -> str:
-    """Return the learner, the user's model or estimator, and its size, as far as they are known."""
-    learner_name = learner.get("name") if run.statement is None else run.statement.model
-    import_path = str(learner.get("model") or learner.get("estimator") or "")
-    parts = [learner_name, import_path.rpartition(":")[2]]
-
-    kind = facts.get_kind(run)
-    parameters = run.number("parameters")
-    if parameters and kind.layout != "vertical" and kind.output != "answer":
-        parts.append(format_count(parameters, "parameter"))
-
-    return ", ".join(str(part) for part in parts if part)
 
 
 def _describe_rounds(run: SavedRun, protocol: Mapping[str, Any], query_settings: Mapping[str, Any]) -> str:

@@ -10,6 +10,7 @@ from hansa.artifacts.gains.estimate import CONFIDENCE
 from hansa.artifacts.gains.party_scores import PartyScores, count_parties, format_gain, format_interval
 from hansa.artifacts.metric_text import format_metric, get_full_scale, get_label
 from hansa.presentation import svg_charts
+from hansa.presentation.chart_labels import abbreviate_labels
 from hansa.presentation.svg_charts import WIDTH, Frame, Interval, number, text
 
 _MAX_BARS: Final = 200
@@ -65,20 +66,22 @@ def draw_gains(scores: PartyScores) -> str:
             else "a single site gives no interval"
         )
 
+    named = [party for party, _ in bars] if len(bars) <= _MAX_NAMED_BARS else []
+    names, key = abbreviate_labels(named, frame.scale_x(1) - frame.scale_x(0))
     parts = [
         f'<text x="0" y="30">{text(share)}</text><text x="0" y="44">{text(mean)}</text>',
         *svg_charts.draw_y_axis(frame, y_ticks, tick_names),
-        *_draw_bars(frame, bars),
+        *_draw_bars(frame, bars, names),
     ]
     if gain.parties:
         parts += _draw_mean(frame, gain.mean, gain.interval)
 
     title = scores.judge(model) if scores.paired is None else "The guest's gain"  # its verdict is too long for a title
-    return svg_charts.wrap_svg(title, 214, parts, f"{share}; {mean}")
+    return svg_charts.wrap_svg(title, 214, parts, f"{share}; {mean}", key=key)
 
 
-def _draw_bars(frame: Frame, bars: list[tuple[str, float]]) -> list[str]:
-    """Draw a bar for each party, the zero line, and below them the parties' names if they fit."""
+def _draw_bars(frame: Frame, bars: list[tuple[str, float]], names: list[str]) -> list[str]:
+    """Draw a bar for each party, the zero line, and below them the ``names``, which are empty for many bars."""
     zero = frame.scale_y(0)
     slot = frame.scale_x(1) - frame.scale_x(0)
     width = min(0.8 * slot, 48.0)
@@ -93,8 +96,8 @@ def _draw_bars(frame: Frame, bars: list[tuple[str, float]]) -> list[str]:
             f'<rect class="{kind}" x="{middle - width / 2:.1f}" y="{top:.1f}" width="{width:.1f}"'
             f' height="{bottom - top:.1f}"><title>{text(party)}: {format_gain(value)}</title></rect>'
         )
-        if len(bars) <= _MAX_NAMED_BARS:
-            name = svg_charts.shorten(party, int(slot / svg_charts.estimate_width("x")))
+        if names:
+            name = names[index]
             parts.append(f'<text class="minor" x="{middle:.1f}" y="{label_y}" text-anchor="middle">{text(name)}</text>')
 
     if len(bars) > _MAX_NAMED_BARS:

@@ -56,7 +56,7 @@ def _draw(answer: AnswerView, axes: Axes) -> None:
     axes.axvline(-_THRESHOLD, **REFERENCE_LINE)
     axes.axvline(_THRESHOLD, **REFERENCE_LINE)
 
-    label_rows(axes, answer.rows[:_MAX_ROWS], 72)
+    label_rows(axes, answer.rows[:_MAX_ROWS])
     axes.margins(x=0.08)
     axes.locator_params("x", nbins=8)
     axes.set_xlabel("Standardized mean difference")

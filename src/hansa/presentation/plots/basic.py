@@ -54,7 +54,7 @@ def _draw_bars(rows: Sequence[tuple[str, float]], format_value: Callable[[float]
         end = (max(0.0, lengths[row]), row)
         axes.annotate(format_value(value), end, (4, -4), textcoords="offset points", color=FAINT, annotation_clip=False)
 
-    label_rows(axes, [label for label, _ in rows], 48)
+    label_rows(axes, [label for label, _ in rows])
     axes.set_xlim(left=min(0.0, *lengths))
     axes.set_xticks([])
     axes.spines["bottom"].set_visible(False)
@@ -120,7 +120,7 @@ def _draw_intervals(rows: Mapping[str, Sequence[float]], tooltips: Sequence[str]
     (dots,) = axes.plot(estimates, range(len(rows)), "o", color=BLUE)
     set_tooltips(dots, tooltips)
 
-    label_rows(axes, list(rows), 48)
+    label_rows(axes, list(rows))
     axes.margins(x=0.1)
     axes.set_xlabel(make_label(x_label))
 
@@ -171,14 +171,14 @@ def _draw_heatmap(rows: Sequence[str], columns: Sequence[str], cells: Mapping[Ce
         if estimate_width(label) < cell_width:
             axes.text(cell.x, (cell.bottom + cell.top) / 2, label, ha="center", va="center")
 
-    names = [make_label(column, 40) for column in columns]
+    names = [make_label(column) for column in columns]
     wrapped = [textwrap.wrap(name, max(1, int(cell_width / 7)), break_long_words=False) for name in names]
     axes.tick_params(bottom=False, labelbottom=False, labeltop=True)
     axes.set_xticks(range(len(names)), ["\n".join(lines) for lines in wrapped])
     if any(estimate_width(line) > cell_width for lines in wrapped for line in lines):
         axes.set_xticklabels(names, rotation=90, rotation_mode="anchor", ha="left", va="center")
 
-    label_rows(axes, rows, 40)
+    label_rows(axes, rows)
     axes.set_xlim(-0.5, len(columns) - 0.5)
     axes.spines["bottom"].set_visible(False)
 

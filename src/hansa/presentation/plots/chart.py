@@ -74,9 +74,9 @@ def set_tooltips(artist: Artist, tooltips: Iterable[str]) -> None:
     artist.set_gid(json.dumps(list(tooltips)))
 
 
-def label_rows(axes: Axes, names: Sequence[str], length: int) -> None:
+def label_rows(axes: Axes, names: Sequence[str]) -> None:
     """Name the rows at y = 0, 1, ... from top to bottom."""
-    axes.set_yticks(range(len(names)), [make_label(name, length) for name in names])
+    axes.set_yticks(range(len(names)), [make_label(name) for name in names])
     axes.set_ylim(len(names) - 0.5, -0.5)
 
 
