@@ -134,7 +134,8 @@ def _describe_outcome(run: SavedRun) -> str:
     target = settings.get("target")
     horizon = get_table(settings, "learner").get("horizon")
     if isinstance(horizon, int | float):
-        event = f"the event {settings['event']!r}" if settings.get("event") else "the event"
+        event_column = get_table(settings, "preparation").get("event")
+        event = f"the event {event_column!r}" if event_column else "the event"
         time_column = f" in the column {target!r}" if target else ""
         return f"it predicts the risk of {event} by a horizon of {horizon:g}{time_column}"
 
