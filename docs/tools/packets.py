@@ -59,7 +59,7 @@ owner of a resource from its own database. So that a caller cannot probe for oth
 for a resource that does not exist. A node's owner approves runs at the node itself.
 
 The right `represent` lets a console act for a member who is logged in. The console sends that member's certificate in the metadata
-`hansa-member-bin`. It can then list, watch, fetch, stop, resume, invite or revoke with that member's rights, and the audit record
+`hansa-member-bin`. It can then list, watch, fetch, stop, resume, invite, cancel or revoke with that member's rights, and the audit record
 names both. For a single sign-on user, it sends `hansa-user-bin` instead. That is a JSON object with `issuer`, `subject`, `name`,
 `role` and optionally `submitter`, which must agree with the hub's `[oidc]` settings."""
 _NAMES: Final = {

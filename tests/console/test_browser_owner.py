@@ -59,7 +59,7 @@ def submit(ada, plan=STUDY):
 
 
 def post_change(home, node, role, *, has_token=True):
-    """Post the change for the latest refused run as a single sign-on user, and return the status and the page."""
+    """Post the change for the latest refused run as a single sign-on user, and return the page to which it leads."""
     member = Member(home, lambda: node, officer=OidcUser("https://id.example.org", "7", "Ines", role))
     browser = log_in(member, home)
     refused = member.list_refused()[0]
@@ -68,7 +68,9 @@ def post_change(home, node, role, *, has_token=True):
         _, _, page = pool.submit(browser.ask, "/requests").result()
         token = re.search(r'name="csrf" value="(.*?)"', page)[1] if has_token else ""
         form = f"csrf={token}&change={refused.change.digest}".encode()
-        status, _, page = pool.submit(browser.ask, f"/requests/{refused.run}/change", "POST", form).result()
+        status, headers, page = pool.submit(browser.ask, f"/requests/{refused.run}/change", "POST", form).result()
+        if status == 303:
+            status, _, page = pool.submit(browser.ask, headers["location"]).result()
     return status, page
 
 
@@ -82,7 +84,7 @@ def check_guards(home, node):
 
     file.chmod(0o400)
     status, page = post_change(home, node, "administrator")
-    assert status == 409 and "read-only" in page
+    assert status == 200 and "did not take effect: the file node.toml is read-only" in page
     assert file.read_text() == text
     file.chmod(0o640)
 
@@ -92,7 +94,7 @@ def check_guards(home, node):
     approvers = f'approvers = {{ ines = "{keys[0].decode()}", jan = "{keys[1].decode()}" }}'
     file.write_text(text.replace("[policy]\n", f"[policy]\n{approvers}\n"))
     status, page = post_change(home, node, "administrator")
-    assert status == 409 and "approvers" in page
+    assert status == 200 and "did not take effect: the policy names approvers" in page
     file.write_text(text)
 
 
@@ -119,7 +121,7 @@ def check_refusal(page, home, node, ada):
     assert "# edited meanwhile" in file.read_text() and file.stat().st_mode & 0o777 == 0o640
 
     finish(ada, submit(ada, STUDY + "deadline = 7200.0\n"))
-    assert post_change(home, node, "administrator")[0] == 303
+    assert "You changed the policy" in post_change(home, node, "administrator")[1]
     page.get_by_role("link", name="Audit log").click()
     expect(page.get_by_text("The node's owner changed the policy for ada on rows")).to_be_visible()
     expect(

@@ -84,10 +84,10 @@ def check_actions(home: Path, operator: Credentials, people: dict[str, Credentia
 
     assert [ada.post(f"/runs/{run}/stop"), olga.post(f"/runs/{run}/resume")] == [303, 303]
     assert olga.post(f"/runs/{run}/resume") == 409
-    assert [olga.post("/members/invite", name=name, kind="node") for name in ("west", "Not valid")] == [200, 400]
-    assert "Revoke west" in olga.get("/members")
+    assert [olga.post("/members/invite", name=name, kind="node") for name in ("west", "Not valid")] == [303, 409]
+    assert "invitation of west" in olga.get("/members")
     assert [olga.post(f"/members/{name}/revoke") for name in ("west", "bob", "nobody")] == [303, 303, 409]
-    assert "Revoke west" not in olga.get("/members")
+    assert "invitation of west" not in olga.get("/members")
     for page in (eve.get("/members"), eve.get("/no-such-page")):
         assert operator.identity.federation in page and "<small>observer</small>eve" in page
 

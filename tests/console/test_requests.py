@@ -40,7 +40,7 @@ def test_owner_approves_and_refuses(tmp_path: Path) -> None:
                 ("POST", b"answer=approve", {"sec-fetch-site": "same-origin"}),  # a browser, without the CSRF token
             ):
                 await asyncio.to_thread(owner.ask, f"/requests/{RUN}", method, body, **headers)
-            assert (await asyncio.to_thread(owner.ask, "/requests/other", "POST", b"answer=approve"))[0] == 404
+            assert (await asyncio.to_thread(owner.ask, "/requests/other", "POST", b"answer=approve"))[0] == 409
             assert [call for call in fake_node.calls if call != ("committed",)] == []
             for answer in (b"answer=approve", b"answer=reject&reason=ask+Zo%C3%AB%0D%0Afirst"):
                 assert (await asyncio.to_thread(owner.ask, f"/requests/{RUN}", "POST", answer))[0] == 303

@@ -10,7 +10,8 @@
 A session belongs to the console's *owner*, who logs in with the link from the console's terminal; to a *guest*, another
 member of the federation who logs in with a token signed under its certificate; or to a single sign-on user. Each sees the
 runs and pages of its own :class:`~hansa.console.member_view.MemberView`. A request passes :class:`_SecurityMiddleware`,
-and then :meth:`Console._dispatch`, which finds its session and view before it calls the page's handler.
+and then :meth:`Console._dispatch`, which finds its session and view before it calls the handler of a page or of an
+:class:`~hansa.console.actions.Action`.
 
 *Guarantees*: only the login pages and static files are served without a session. The Host header is checked against an
 allowlist, which prevents DNS rebinding. A state-changing request needs a matching Origin and the session's CSRF token.
@@ -41,7 +42,8 @@ from starlette.responses import HTMLResponse, PlainTextResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from hansa.console import pages, routing, run_routes
+from hansa.console import actions, pages, routing, run_routes
+from hansa.console.actions import Action
 from hansa.console.approval import page as approval_page
 from hansa.console.approval import refused_requests, release_page, standing_approvals
 from hansa.console.audit import log_page, outflow_page
@@ -49,6 +51,7 @@ from hansa.console.feed import Source
 from hansa.console.member import Member
 from hansa.console.member_view import MemberView
 from hansa.console.operations import data_page, health_page, members_page, run_controls
+from hansa.console.outcomes import Outcome
 from hansa.console.routing import Context, redirect
 from hansa.console.runs import own_comparison
 from hansa.console.sessions import SESSION_TTL, Principal, Session, Sessions
@@ -69,7 +72,7 @@ if TYPE_CHECKING:
     from hansa.console.member_logins import MemberLogins
     from hansa.console.oidc.logins import OidcLogins
 
-ROUTES: Final = (
+ROUTES: Final[tuple[routing.Route | Action, ...]] = (
     *members_page.ROUTES,
     *health_page.ROUTES,
     *data_page.ROUTES,
@@ -83,12 +86,15 @@ ROUTES: Final = (
     *log_page.ROUTES,
     *run_routes.ROUTES,
 )
-"""The console's pages. The first matching route wins."""
+"""The console's pages and actions. The first matching route wins."""
 COOKIE: Final = "hansa-console"
 """Prefix of the session cookie's name. The port is appended, because browsers share cookies across a host's ports."""
 _MAX_SECRET_CHARS: Final = 200
 """Maximum length of a login link's secret. A longer login body is treated as a member's signed login token."""
 _MAX_BODY_BYTES: Final = 8192
+_POLL_HEADER: Final = "hansa-poll"
+"""Marks a request that a page makes by itself, which must not keep an unattended session open."""
+_INVALID_CSRF_TOKEN: Final = "missing or invalid CSRF token: reload the page and try again"  # noqa: S105
 _VIEW_CACHE_SIZE: Final = 64
 """Maximum number of member views cached in memory."""
 _ERROR_STATUSES: Final[tuple[tuple[type[HansaError], int], ...]] = (
@@ -112,6 +118,7 @@ _HEADERS: Final = {
     "referrer-policy": "same-origin",
     "cross-origin-opener-policy": "same-origin",
     "cache-control": "no-store",
+    "x-accel-buffering": "no",  # or nginx would hold back the live updates of a run's page
 }
 
 
@@ -174,30 +181,33 @@ class Console:
             routes += OidcRoutes(self._oidc, federation, self._secure, self._start_oidc_session).routes
         routes.append(Route("/static/{name}", _serve_static))
 
-        logout = routing.Route("/logout", self._logout, methods=["POST"], scriptable=True)
+        logout = Action("/logout", self._logout, page="/login", scriptable=True)
         for route in (logout, *ROUTES):
-            routes.append(Route(route.path, partial(self._dispatch, route), methods=list(route.methods)))
+            method = "POST" if isinstance(route, Action) else "GET"
+            routes.append(Route(route.path, partial(self._dispatch, route), methods=[method]))
 
         return routes
 
-    async def _dispatch(self, route: routing.Route, request: Request) -> Response:
-        """Authenticate a request, check the CSRF token of a POST, and call the route's handler."""
+    async def _dispatch(self, route: routing.Route | Action, request: Request) -> Response:
+        """Authenticate a request, and carry out its action or call its page's handler."""
         try:
-            self._sessions.require(_session_token(request))
+            session = self._sessions.require(_session_token(request), is_active=_POLL_HEADER not in request.headers)
         except TrustError:
-            if request.url.path == "/":
+            if request.url.path in ("/", "/logout"):
                 return redirect("/login")
             raise
 
         # Authentication may have to ask the hub, which must not block the event loop.
         context = await to_thread.run_sync(self._authenticate, request)
 
-        if request.method == "POST":
+        if isinstance(route, Action):
             body = (await _read_body(request)).decode("ascii", "replace")
             context = replace(context, form=dict(parse_qsl(body)))
-            if not _passes_csrf_check(route, context):
-                return context.error("missing or invalid CSRF token: reload the page and try again", 403)
+            if not _passes_csrf_check(route, context, session):
+                return await to_thread.run_sync(context.error, _INVALID_CSRF_TOKEN, 403)
+            return await to_thread.run_sync(actions.respond, route, context, session.outcomes)
 
+        context = replace(context, outcome=session.outcomes.show(context.query(actions.TICKET_PARAMETER)))
         if iscoroutinefunction(route.handler):
             return await cast(Awaitable[Response], route.handler(context))
 
@@ -219,7 +229,7 @@ class Console:
             HansaError: the session has expired, or its member was revoked.
         """
         token = _session_token(request)
-        session = self._require_member(token)
+        session = self._require_member(token, is_active=False)  # `_dispatch` has counted the request
         if session.principal is None:  # The owner's session has no principal.
             certificate = ""
             view = self._owner_view
@@ -238,14 +248,14 @@ class Console:
             request=request,
             view=view,
             principal=session.principal or view.owner,
-            csrf_token=session.csrf_token,
+            csrf_token=f"{session.csrf_token}.{secrets.token_urlsafe(9)}",
             reauthenticate=partial(self._require_member, token),
             is_cached=is_cached,
         )
 
-    def _require_member(self, token: str) -> Session:
+    def _require_member(self, token: str, *, is_active: bool = True) -> Session:
         """Return a valid session, and end it if the hub has revoked its member."""
-        session = self._sessions.require(token)
+        session = self._sessions.require(token, is_active=is_active)
         if session.principal is not None and session.principal.certificate and self._guests is not None:
             try:
                 self._guests.kind(session.principal.certificate)  # raises if the guest is no longer a member
@@ -311,9 +321,9 @@ class Console:
         if not self._is_sso_only and not self._sessions.has_link:
             self._show_link(self._sessions.link())
 
-    def _logout(self, context: Context) -> Response:
+    def _logout(self, context: Context) -> Outcome:
         self._sessions.close(_session_token(context.request))
-        return redirect("/login")
+        return Outcome("/login")
 
     def _handle_error(self, request: Request, error: Exception) -> Response:
         if isinstance(error, HTTPException):
@@ -328,7 +338,7 @@ class Console:
         """Render the header without asking the hub, whose failure may be the error."""
         view = self._owner_view
         try:
-            session = self._sessions.require(_session_token(request))
+            session = self._sessions.require(_session_token(request), is_active=False)
         except TrustError:
             return pages.header({"Log in": "/login"}, view.federation)
 
@@ -377,12 +387,12 @@ class _SecurityMiddleware:
         return None
 
 
-def _passes_csrf_check(route: routing.Route, context: Context) -> bool:
+def _passes_csrf_check(action: Action, context: Context, session: Session) -> bool:
     """Return whether a POST request has its session's CSRF token, or needs none."""
     # Only a browser can be made to send a forged request, and a page cannot remove its fetch metadata.
-    is_exempt = route.scriptable and "sec-fetch-site" not in context.request.headers
-    token = context.form.get(pages.CSRF_FIELD, "").encode()
-    return is_exempt or secrets.compare_digest(token, context.csrf_token.encode())
+    is_exempt = action.scriptable and "sec-fetch-site" not in context.request.headers
+    secret, _, _ = context.form.get(pages.CSRF_FIELD, "").partition(".")
+    return is_exempt or secrets.compare_digest(secret.encode(), session.csrf_token.encode())
 
 
 def _get_error_status(error: Exception) -> int:

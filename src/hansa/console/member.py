@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from hansa.deployment.identity.credentials import Credentials
     from hansa.deployment.identity.oidc_users import OidcUser
     from hansa.deployment.machine.settings import NodeSettings
-    from hansa.deployment.node.owner_messages import PendingList
+    from hansa.deployment.node.owner_messages import PendingCount, PendingList
     from hansa.deployment.node.refusals.messages import RefusedRun
     from hansa.deployment.store.tables.bundles import StandingApproval
     from hansa.deployment.wire.definitions import DefinitionApproval
@@ -168,6 +168,14 @@ class Member:
 
         self._require_owner()
         return owner_socket.list_pending(self._home)
+
+    def count_requests(self) -> PendingCount:
+        """Return the number of runs that await the owner's approval. Raises as :meth:`list_requests` does."""
+        from hansa.deployment.node import owner_socket
+        from hansa.deployment.node.owner_messages import CountAsked, PendingCount
+
+        self._require_owner()
+        return owner_socket.ask(self._home, CountAsked(), PendingCount)
 
     def read_bundle(self, run: str) -> PendingBundle:
         """Return the code bundle of a pending run. Raises as :meth:`list_requests` does."""
@@ -331,7 +339,7 @@ class Member:
         owner_socket.ask(self._home, request, answer)
 
     def list_releases(self, prefix: str = "") -> tuple[PendingRelease, ...]:
-        """Return the results that wait for the owner. Raises as :meth:`list_requests` does."""
+        """Return the results that wait or are withheld. Raises as :meth:`list_requests` does."""
         from hansa.deployment.guard.release.owner_messages import ListReleases, ReleaseList
         from hansa.deployment.node import owner_socket
 
@@ -362,10 +370,16 @@ class Member:
 
     def release_log(self, run: str, digest: str) -> None:
         """Release the log that had this digest when it was shown. Raises as :meth:`answer` does."""
+        from hansa.deployment.audit_log.decisions import is_log_released
+        from hansa.deployment.audit_log.reader import LOG_FILE
         from hansa.deployment.guard.release.owner_messages import AnswerLog
         from hansa.deployment.node import owner_messages, owner_socket
 
         self._require_log_reader()
+        if is_log_released(self._home / LOG_FILE, run, digest):
+            raise ConfigError(
+                f"the audit log already records the release of this log; to send it again, run: hansa release {run} --log"
+            )
         owner_socket.ask(self._home, AnswerLog(run, digest, user=self._officer), owner_messages.Approved)
 
     def _require_log_reader(self) -> None:

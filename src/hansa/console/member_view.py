@@ -6,14 +6,17 @@ import threading
 import time
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Final, final
+from typing import TYPE_CHECKING, Final, final
 
 from hansa.console.cached_value import CachedValue
 from hansa.console.feed import Feed, Source
 from hansa.console.member import Member
 from hansa.console.run_rows import RunRow
 from hansa.console.sessions import Principal
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, HansaError
+
+if TYPE_CHECKING:
+    from hansa.deployment.node.owner_messages import PendingCount
 
 _FEED_CACHE_SIZE: Final = 32
 """Maximum number of run feeds cached per user."""
@@ -84,6 +87,15 @@ class MemberView:
         if self._member is None:
             raise ConfigError("this console serves a local folder; start it with --home to show a federation")
         return self._member
+
+    def count_requests(self) -> PendingCount | None:
+        """Return the number of requests that wait at this user's own node; None if there is none, or it does not answer."""
+        if "/requests" not in self.links.values():
+            return None
+        try:
+            return self.member.count_requests()
+        except HansaError:  # most pages need no running node
+            return None
 
     def list_data_warnings(self, run: str) -> tuple[str, ...]:
         """Return the warnings about the data of this user's own node in a run."""

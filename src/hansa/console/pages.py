@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from markupsafe import Markup
 
+from hansa.console.outcomes import Outcome
 from hansa.console.sessions import Principal
 from hansa.presentation.templating import render, render_page
+
+if TYPE_CHECKING:
+    from hansa.deployment.node.owner_messages import PendingCount
 
 CSRF_FIELD: Final = "csrf"
 """The name of the form field that holds the session's CSRF token."""
@@ -29,6 +33,9 @@ def header(
     principal: Principal | None = None,
     csrf_token: str = "",
     path: str = "",
+    *,
+    pending: PendingCount | None = None,
+    outcome: Outcome | None = None,
 ) -> Markup:
     """Render the bar at the top of every page.
 
@@ -38,6 +45,8 @@ def header(
         principal: the logged-in user; None before the login.
         csrf_token: the session's token.
         path: the requested path, whose link is marked as current.
+        pending: the requests that wait at a node; None if that is not known.
+        outcome: that of the action which has led to this page.
     """
     if path.startswith(("/runs/", "/compare")):
         current = "/"
@@ -57,6 +66,8 @@ def header(
         federation=federation,
         principal=principal,
         csrf_token=csrf_token,
+        pending=pending,
+        outcome=outcome,
     )
 
 

@@ -1,13 +1,13 @@
 """Routes. A module of pages defines ``ROUTES``, and ``app.ROUTES`` includes them.
 
 A handler takes a :class:`Context` and returns HTML or a Starlette response. It is called only for a logged-in user, in
-a worker thread unless it is a coroutine function, and for a POST only after the CSRF token has been verified. A
-:class:`~hansa.errors.HansaError` that it raises becomes an error page.
+a worker thread unless it is a coroutine function. A :class:`~hansa.errors.HansaError` that it raises becomes an error
+page. A route changes nothing; forms go to :mod:`hansa.console.actions`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, final
 
@@ -17,6 +17,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from hansa.console import pages
 from hansa.console.member_view import MemberView
+from hansa.console.outcomes import Mistake, Outcome
 from hansa.console.sessions import Principal
 from hansa.presentation.templating import render_page
 
@@ -33,10 +34,11 @@ class Context:
         request: the HTTP request.
         view: the runs and pages that the user may see.
         principal: the user.
-        csrf_token: the session's token, which every POST form must contain. The macro ``form`` adds it.
+        csrf_token: the session's secret and, after a dot, a random ID of this page. The macro ``form`` adds it to a form.
         reauthenticate: raises a ``HansaError`` if the session has ended or its member was revoked. For long responses.
         is_cached: returns whether ``reauthenticate`` can answer without asking the hub. It raises if the session has ended.
         form: the fields of a POST request.
+        outcome: that of the action which has led to this page, if any.
     """
 
     request: Request
@@ -46,13 +48,25 @@ class Context:
     reauthenticate: Callable[[], object]
     is_cached: Callable[[], bool]
     form: Mapping[str, str] = field(default_factory=dict)
+    outcome: Outcome | None = None
 
     @property
     def top(self) -> Markup:
-        """The page header: the federation, the navigation and the user."""
+        """The page header: the federation, the navigation, the user and the outcome of their action."""
         return pages.header(
-            self.view.links, self.view.federation, self.principal, self.csrf_token, self.request.url.path
+            self.view.links,
+            self.view.federation,
+            self.principal,
+            self.csrf_token,
+            self.request.url.path,
+            pending=self.view.count_requests(),
+            outcome=self.outcome,
         )
+
+    @property
+    def mistake(self) -> Mistake | None:
+        """The mistake in the form that has led back to this page, if any."""
+        return None if self.outcome is None else self.outcome.mistake
 
     @property
     def path(self) -> Mapping[str, str]:
@@ -86,21 +100,17 @@ Handler = Callable[[Context], str | Response | Awaitable[Response]]
 @final
 @dataclass(frozen=True)
 class Route:
-    """A handler and the requests that it serves. Routes are matched in order.
+    """A handler and the GET requests that it serves. Routes are matched in order.
 
     Args:
         path: the path, with Starlette's ``{name}`` parameters.
         handler: the handler.
-        methods: ``GET`` for a handler that changes nothing, or ``POST`` for that of a form.
-        scriptable: whether a client that is not a browser may omit the CSRF token. The Origin check always applies.
     """
 
     path: str
     handler: Handler
-    methods: Sequence[str] = ("GET",)
-    scriptable: bool = False
 
 
 def redirect(url: str) -> Response:
-    """Send the browser to a page after a POST."""
+    """Send the browser to another page."""
     return RedirectResponse(url, 303)

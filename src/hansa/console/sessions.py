@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, final
 
+from hansa.console.outcomes import Outcomes
 from hansa.errors import TrustError
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ class Session:
         csrf_token: the secret that the session's forms must send back.
         created_at, last_used: times on the store's clock.
         ttl: the absolute timeout, in seconds.
+        outcomes: what its forms have done.
     """
 
     principal: Principal | None
@@ -68,6 +70,7 @@ class Session:
     created_at: float
     last_used: float
     ttl: float = SESSION_TTL
+    outcomes: Outcomes = field(default_factory=Outcomes)
 
 
 @final
@@ -129,8 +132,8 @@ class Sessions:
         )
         return token
 
-    def require(self, name: str) -> Session:
-        """Return the session whose token is ``name``, and reset its idle timer.
+    def require(self, name: str, *, is_active: bool = True) -> Session:
+        """Return the session whose token is ``name``, and reset its idle timer if its user ``is_active``.
 
         Raises:
             TrustError: the session is unknown or expired.
@@ -138,7 +141,8 @@ class Sessions:
         session = self._sessions.get(_hash(name))
         if session is None or not self._is_valid(session):
             raise TrustError("not logged in, or the session has expired")
-        session.last_used = self._now()  # update in place: reinserting it could undo a concurrent logout
+        if is_active:
+            session.last_used = self._now()  # update in place: reinserting it could undo a concurrent logout
         return session
 
     def close(self, name: str) -> None:

@@ -69,7 +69,7 @@ CHECKED_ROUTES = {"Fetch", "ReadEvents", "SummarizeRuns", "Submit"}
 """The requests that can hand out a result or a metric. :func:`find_leaks` tries each."""
 OTHER_REQUESTS = {
     "ListRuns", "StopRun", "ReleaseParty", "ResumeRun", "ResumeWithParties", "ForgetRun", "Invite", "Revoke",
-    "EnrolCoordinator",
+    "CancelInvitation", "EnrolCoordinator",
     "ReadCheckpoint",  # the submitter's own upload
     "NextModel", "ReadModelBlob",  # only data owners hold results, and no node of a fleet is one
     "ReleaseRound", "FindServed",
@@ -223,7 +223,7 @@ def test_owner_sees_the_answer_and_approvers_sign_its_release(tmp_path: Path) ->
             assert await answer(fed, "node-0", AnswerRelease(run, True, signature=sign(INES, pending.text))) == ("jan",)
             await answer(fed, "node-0", AnswerRelease(run, release=False, reason="too few"))
             assert describe_wait(await fed.end(run)) == "withheld by the owner of node-0: too few"
-            assert await list_waiting(fed, "node-0") == ()
+            assert [each.result.state for each in await list_waiting(fed, "node-0")] == ["withheld"]
 
             for signature in ("", sign(EVE, pending.text), sign(JAN, "another text")):
                 with pytest.raises(ConfigError):
@@ -274,10 +274,10 @@ def test_owner_finds_a_result_and_withholds_it_at_the_console(
 ) -> None:
     home = tmp_path / "node-0"
 
-    def list_pending() -> str:
+    def ask(*command: str) -> str:
         capfd.readouterr()
         with contextlib.suppress(SystemExit):
-            main(["pending", "--home", str(home)])
+            main([*command, "--home", str(home)])
         return capfd.readouterr().out
 
     def withhold(member: Member, run: str) -> None:
@@ -291,7 +291,7 @@ def test_owner_finds_a_result_and_withholds_it_at_the_console(
         status, headers, _ = owner.ask(f"/results/{run}/decision", "POST", form.encode())
         assert status == 303
         page = owner.ask(headers["location"])[2]
-        assert "You withheld the result." in page and run not in page
+        assert "You withheld the result" in page and f'href="/results/{run}"' in page.partition("Withheld results")[2]
 
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -305,9 +305,11 @@ def test_owner_finds_a_result_and_withholds_it_at_the_console(
             assert waiting.value.code == ResultAwaitsRelease(run, ("node-0",))
 
             async with owner_socket.listening(home, node, Log("node")):
-                assert run in await asyncio.to_thread(list_pending)
+                assert run in await asyncio.to_thread(ask, "pending")
                 await asyncio.to_thread(withhold, Member(home, lambda: node.credentials), run)
-                assert await asyncio.to_thread(list_pending) == "No run awaits your approval\n"
+                assert await asyncio.to_thread(ask, "pending") == "No run awaits your approval\n"
+                assert run in (await asyncio.to_thread(ask, "release")).partition("you have withheld")[2]
+                assert run not in await asyncio.to_thread(ask, "release", "--json")
 
             # The operator's home does not know the port that the test's hub was given.
             operator = replace(

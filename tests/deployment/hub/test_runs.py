@@ -177,7 +177,8 @@ def test_decisive_refusal_fails_run_immediately(tmp_path: Path) -> None:
             assert late.runs.state(first) in ("", "ended")  # its messages about the first run arrived earlier
             manual.offers.refuse(run, "not in August")
             view = await fed.end(run)
-            assert "3 are required: node-1 refused (not in August); node-2 refused (policy: " in view.cause
+            assert "3 are required: node-1 refused (its owner's decision); node-2 refused (policy: " in view.cause
+            assert view.cause.endswith("the owner of node-1 writes: not in August")
 
     drive(scenario(), 15.0)
 
@@ -371,7 +372,7 @@ def test_manual_approval_extends_join_window_until_timeout(tmp_path: Path) -> No
             assert view.status == "completed", view.cause
             assert [seat.answer for seat in view.participants][-1] == "pending"
             await fed.until(lambda: node.runs.state(run) == "ended", "the approval request is withdrawn")
-            with pytest.raises(ConfigError, match="is awaiting approval"):
+            with pytest.raises(ConfigError, match="has already ended"):
                 node.offers.approve(run)
             run = await fed.submit(FEDAVG)
             await fed.until(

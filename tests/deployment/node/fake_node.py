@@ -37,6 +37,9 @@ class FakeNode:
     def list_refused(self, since: float) -> list[str]:
         return []
 
+    def all(self, states: tuple[str, ...]) -> list[Any]:
+        return []
+
     def clock(self) -> float:
         return 0.0
 

@@ -96,9 +96,9 @@ def test_no_program_runs_before_manual_approval(tmp_path: Path) -> None:
             assert [offer.run for offer in node.offers.pending()] == [run]
             for node in fed.nodes.values():
                 node.offers.approve(run)
-                with pytest.raises(ConfigError, match="is awaiting approval"):
+                with pytest.raises(ConfigError, match="is already approved"):
                     node.offers.approve(run)
-                with pytest.raises(ConfigError, match="is awaiting approval"):
+                with pytest.raises(ConfigError, match="is already approved"):
                     node.offers.refuse(run, "too late")
             assert (await fed.end(run)).status == "completed"
             run = await fed.submit(FEDAVG)
@@ -111,7 +111,9 @@ def test_no_program_runs_before_manual_approval(tmp_path: Path) -> None:
                     node.offers.approve(run)
             view = await fed.end(run)
             assert (view.status, view.party) == ("failed", "node-1")
-            assert "node-1 refused (not this month)" in view.cause
+            assert view.cause.endswith(
+                "node-1 refused (its owner's decision); the owner of node-1 writes: not this month"
+            )
             with pytest.raises(ConfigError, match="no run 'unknown'"):
                 fed.nodes["node-0"].offers.approve("unknown")
 

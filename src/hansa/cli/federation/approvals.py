@@ -25,7 +25,7 @@ from hansa.cli.federation.run_review import (
     print_run_review,
 )
 from hansa.cli.federation.standing_approvals import print_standing
-from hansa.cli.federation.waiting_results import list_results, print_results
+from hansa.cli.federation.waiting_results import list_results, print_results, select_state
 from hansa.cli.home import Home, hint, home_of, read_text, same_home, table
 from hansa.cli.output import Json, Quiet, emit, show
 from hansa.core.escaping import printable, unmistakable
@@ -105,7 +105,7 @@ def pending(
 def _print_waiting_results(home_dir: Path, home: Path | None) -> None:
     """Print the results that wait for release, if any. Only the hub knows them, and approvals must not depend on the hub."""
     try:
-        results = list_results(home_dir)
+        results = select_state(list_results(home_dir), "held")
     except HansaError as error:
         hint(f"any results that wait for release are not listed: {error}")
         return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated, Any, Final, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Final, get_args
 
 import typer
 
@@ -12,6 +12,9 @@ from hansa.cli.home import Home, date, hint, home_of
 from hansa.cli.output import Json, Quiet, emit, show
 from hansa.core.platforms import make_private_folder
 from hansa.errors import ConfigError
+
+if TYPE_CHECKING:
+    from hansa.deployment.identity.credentials import Credentials
 
 SUFFIX: Final = ".invitation"
 """The extension of the files written for several members."""
@@ -38,6 +41,9 @@ def invite(
     home: Home = None,
     json: Json = False,
     *,
+    cancel: Annotated[
+        bool, typer.Option("--cancel", help="Cancel the open invitations of these names. Members stay members.")
+    ] = False,
     quiet: Quiet = False,
 ) -> None:
     """Create a single-use invitation token for a new member.
@@ -52,6 +58,12 @@ def invite(
 
     members = _parse_members(names, kind)
     credentials = client.credentials_at(home_dir)
+    if cancel:
+        if out is not None or expires_in:
+            raise ConfigError("--cancel creates no invitation, so it takes neither --out nor --expires-in")
+        _cancel_invitations(credentials, list(members), json)
+        return
+
     files = _choose_files(list(members), out)
     records: list[dict[str, Any]] = []
     for name, member_kind in members.items():
@@ -83,6 +95,19 @@ def invite(
                 f"No file was written, because one name prints its token. Save the token as {name}{SUFFIX}, or next"
                 f" time add --out {name}{SUFFIX}."
             )
+
+
+def _cancel_invitations(credentials: Credentials, names: list[str], json: bool) -> None:
+    from hansa.deployment import client
+    from hansa.deployment.wire import api
+
+    for name in names:
+        client.ask(credentials, api.CancelInvitation(name), api.Done)
+        if not json:
+            show(f"the open invitations of '{name}' are cancelled")
+
+    if json:
+        emit({"cancelled": names})
 
 
 def _explain_joining(members: dict[str, str], files: dict[str, Path]) -> None:

@@ -367,7 +367,8 @@ def members(home: Home = None, json: Json = False) -> None:
     from hansa.deployment import client
     from hansa.deployment.wire import api
 
-    roster = client.ask(client.credentials_at(home_dir), api.ListMembers(), api.MemberList).members
+    credentials = client.credentials_at(home_dir)
+    roster = client.ask(credentials, api.ListMembers(), api.MemberList).members
     if json:
         emit([{name: getattr(member, name) for name in member.__struct_fields__} for member in roster])
         return
@@ -380,6 +381,11 @@ def members(home: Home = None, json: Json = False) -> None:
 
     show(table(rows, ("name", "kind", "state", "version", "certificate expires", "last seen", "fingerprint")))
 
+    invitations = client.ask(credentials, api.ListCredentials(), api.CredentialList).invitations
+    if invitations:
+        names = ", ".join(invitation.name for invitation in invitations)
+        hint(f"open invitations: {names}; cancel one with: hansa invite NAME --cancel{same_home(home)}")
+
 
 def revoke(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The member's name.")],
@@ -388,7 +394,7 @@ def revoke(
 ) -> None:
     """Revoke a member's access immediately.
 
-    Invalidates its certificates and unused invitations.
+    Invalidates its certificates and unused invitations. To cancel only an invitation, use: hansa invite NAME --cancel
     """
     home_dir = home_of(home, "hansa revoke")
     from hansa.deployment import client

@@ -10,7 +10,7 @@ import msgspec
 import typer
 
 from hansa.cli.federation.approvals import Run, require_node, sign_with_ssh
-from hansa.cli.federation.waiting_results import list_results, print_results
+from hansa.cli.federation.waiting_results import list_results, print_results, select_state
 from hansa.cli.federation.watch import show_log_lines
 from hansa.cli.home import Home, hint, home_of, read_text, same_home, table
 from hansa.cli.output import Json, emit, show
@@ -124,15 +124,20 @@ def _release(home_dir: Path, pending: PendingRelease, output: str, signature: st
         show(f"released the {output} of {_name(pending)}")
 
 
-def _print_list(waiting: tuple[PendingRelease, ...], home: Path | None, json: bool) -> None:
-    if json:
+def _print_list(releases: tuple[PendingRelease, ...], home: Path | None, json: bool) -> None:
+    waiting = select_state(releases, "held")
+    if json:  # a script that releases whatever is listed must not undo a decision
         emit(msgspec.to_builtins(waiting))
         return
-    if not waiting:
-        show("no result waits for your release")
-        return
 
-    print_results(waiting, home)
+    if waiting:
+        print_results(waiting, home)
+    else:
+        show("no result waits for your release")
+
+    if withheld := select_state(releases, "withheld"):
+        show("\nresults that you have withheld, and can still release:")
+        print_results(withheld, home)
 
 
 def _read_log(home_dir: Path, prefix: str) -> PendingLog:

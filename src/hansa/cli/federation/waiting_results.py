@@ -12,14 +12,20 @@ from hansa.core.escaping import unmistakable
 
 if TYPE_CHECKING:
     from hansa.deployment.guard.release.owner_messages import PendingRelease
+    from hansa.deployment.wire.releases import HoldState
 
 
 def list_results(home_dir: Path, prefix: str = "") -> tuple[PendingRelease, ...]:
-    """Ask the node for the results that wait. With a ``prefix`` of a run ID, withheld ones are included."""
+    """Ask the node for the results that wait or are withheld, and whose run ID has this prefix."""
     from hansa.deployment.guard.release.owner_messages import ListReleases, ReleaseList
     from hansa.deployment.node import owner_socket
 
     return owner_socket.ask(home_dir, ListReleases(prefix), ReleaseList).releases
+
+
+def select_state(releases: Sequence[PendingRelease], state: HoldState) -> list[PendingRelease]:
+    """Return the results that are in one state."""
+    return [pending for pending in releases if pending.result.state == state]
 
 
 def print_results(waiting: Sequence[PendingRelease], home: Path | None) -> None:

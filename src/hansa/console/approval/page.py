@@ -1,19 +1,27 @@
-"""``GET /requests`` reviews the runs that await the node owner's approval, and ``POST /requests/RUN`` answers one."""
+"""``GET /requests`` reviews the runs that await the node owner's approval, and ``POST /requests/RUN`` answers one.
+
+Every page of a node polls ``GET /requests/count``; see ``static/requests.js``.
+"""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 from markupsafe import Markup
-from starlette.responses import Response
+from starlette.exceptions import HTTPException
+from starlette.responses import JSONResponse, Response
 
+from hansa.console.actions import Action, blaming_the_form
 from hansa.console.approval.code_review import render_code
 from hansa.console.approval.refusal_form import MAX_REASON_CHARS, read_reason
 from hansa.console.approval.refused_requests import render_refused
-from hansa.console.routing import Context, Route, redirect
+from hansa.console.outcomes import Mistake, Outcome
+from hansa.console.routing import Context, Route
+from hansa.core.escaping import unmistakable
 from hansa.errors import ConfigError
 from hansa.presentation.templating import render, render_page
 
@@ -22,18 +30,17 @@ if TYPE_CHECKING:
     from hansa.deployment.store.tables.bundles import StandingApproval
     from hansa.deployment.wire.definitions import DefinitionApproval
 
-_OUTCOMES: Final = {
-    "approve": "You approved the run.",
-    "approve-definitions": "You approved the run, and its definitions for later runs.",
-    "approve-standing": "You approved the run, and its code for later runs.",
-    "change": "You changed the policy. The submitter can now ask again, with hansa resume or hansa submit.",
-    "reject": "You rejected the run.",
-    "revoke": "You revoked the approval.",
+_NOTICES: Final = {
+    "approve": "You approved the run {}.",
+    "approve-definitions": "You approved the run {}, and its definitions for later runs.",
+    "approve-standing": "You approved the run {}, and its code for later runs.",
+    "reject": "You rejected the run {}.",
 }
+"""What the page says after each answer."""
 
 
 def _show_requests(context: Context) -> str:
-    outcome = _OUTCOMES.get(context.query("done"), "")
+    top = context.top  # It has the requests' version, which must not be newer than the list.
     member = context.view.member
     pending = member.list_requests()
 
@@ -47,10 +54,10 @@ def _show_requests(context: Context) -> str:
             )
 
     return render_requests(
-        context.top,
+        top,
         pending,
         context.csrf_token,
-        outcome,
+        mistake=context.mistake,
         code=code,
         read_only=not member.may_decide,
         definitions=member.list_definitions(),
@@ -59,21 +66,32 @@ def _show_requests(context: Context) -> str:
     )
 
 
-def _answer(context: Context) -> Response:
+def _count_requests(context: Context) -> Response:
+    return JSONResponse(msgspec.structs.asdict(context.view.member.count_requests()))
+
+
+def _answer(context: Context) -> Outcome:
     answer = context.form.get("answer", "")
-    if answer in ("approve", "approve-definitions", "approve-standing") and _has_changed_since_shown(context):
-        message = "this request has changed since it was shown, so it is not approved; review it again under Requests"
-        return context.error(message, 409)
+    if answer not in _NOTICES:
+        raise HTTPException(400, "the answer must be 'approve' or 'reject'")
+
+    # If the run is not pending, the node refuses any answer, and says what has become of the run.
+    member = context.view.member
+    run = context.path["run"]
+    request = next((request for request in member.list_requests().runs if request.run == run), None)
+    if request is not None and _has_changed_since_shown(context, request):
+        raise ConfigError("this request has changed since it was shown, so it is not approved; review it again")
 
     if answer == "approve-definitions":
-        context.view.member.approve_with_definitions(context.path["run"])
+        member.approve_with_definitions(run)
     elif answer == "approve-standing":
-        _approve_standing(context)
-    elif answer in ("approve", "reject"):
-        context.view.member.answer(context.path["run"], answer, read_reason(context))
+        with nullcontext() if request is None else blaming_the_form():  # only a pending run still has its form
+            _approve_standing(context)
     else:
-        return context.error("the answer must be 'approve' or 'reject'", 400)
-    return redirect(f"/requests?done={answer}")
+        member.answer(run, answer, read_reason(context))
+
+    name = run if request is None else f"'{unmistakable(request.name)}' ({run})"
+    return Outcome("/requests", _NOTICES[answer].format(name))
 
 
 def _approve_standing(context: Context) -> None:
@@ -89,16 +107,9 @@ def _approve_standing(context: Context) -> None:
     context.view.member.approve_standing(context.path["run"], runs, days, vary)
 
 
-def _has_changed_since_shown(context: Context) -> bool:
-    """Return whether an approval comes from an outdated page, such as an old tab or a form that a reload sends again."""
-    shown_digest = context.form.get("review")
-    if shown_digest is None:  # a program that posts its answer has seen no page
-        return False
-
-    for request in context.view.member.list_requests().runs:
-        if request.run == context.path["run"]:
-            return _digest_review(request) != shown_digest
-    return False  # The node itself answers that the run is not pending.
+def _has_changed_since_shown(context: Context, request: PendingRun) -> bool:
+    """Return whether an approval comes from an outdated page. A rejection has no digest, and nor has a program's answer."""
+    return context.form.get("review") not in (None, _digest_review(request))
 
 
 def _digest_review(request: PendingRun) -> str:
@@ -112,8 +123,8 @@ def render_requests(
     top: str,
     pending: PendingList,
     csrf_token: str = "",
-    outcome: str = "",
     *,
+    mistake: Mistake | None = None,
     code: Mapping[str, str] = {},
     read_only: bool = False,
     definitions: Sequence[DefinitionApproval] = (),
@@ -126,7 +137,7 @@ def render_requests(
         top: the page header.
         pending: the node's answer.
         csrf_token: the session's token.
-        outcome: a sentence on the user's last decision.
+        mistake: the mistake in the form that the user has just sent, if any.
         code: the rendered code bundle of each run that has one.
         read_only: whether the user may not decide.
         definitions: the definitions that are approved for later runs.
@@ -137,10 +148,10 @@ def render_requests(
         "console/approval/requests.html",
         top=top,
         csrf_token=csrf_token,
-        outcome=outcome,
         pending=pending,
         reviews=[
-            _render_request(request, csrf_token, code.get(request.run, ""), read_only) for request in pending.runs
+            _render_request(request, csrf_token, code.get(request.run, ""), read_only, mistake)
+            for request in pending.runs
         ],
         definitions=definitions,
         refused=refused,
@@ -149,7 +160,9 @@ def render_requests(
     )
 
 
-def _render_request(request: PendingRun, csrf_token: str, code: str, read_only: bool) -> Markup:
+def _render_request(
+    request: PendingRun, csrf_token: str, code: str, read_only: bool, mistake: Mistake | None
+) -> Markup:
     from hansa.deployment.guard.standing.settings import list_variable
     from hansa.deployment.node.review.overview import split_review
     from hansa.deployment.node.review.sections import compare_plans, list_plan_lines
@@ -169,11 +182,13 @@ def _render_request(request: PendingRun, csrf_token: str, code: str, read_only: 
         review_digest=_digest_review(request),
         csrf_token=csrf_token,
         read_only=read_only,
+        mistake=mistake,
         max_reason_chars=MAX_REASON_CHARS,
     )
 
 
 ROUTES: Final = (
     Route("/requests", _show_requests),
-    Route("/requests/{run}", _answer, methods=["POST"], scriptable=True),
+    Route("/requests/count", _count_requests),
+    Action("/requests/{run}", _answer, page="/requests", scriptable=True),
 )

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from markupsafe import Markup
-from starlette.responses import Response
 
-from hansa.console.routing import Context, Route, redirect
-from hansa.errors import ConfigError
+from hansa.console.actions import Action
+from hansa.console.outcomes import Outcome
+from hansa.console.routing import Context
 from hansa.presentation.templating import render
 
 
@@ -28,12 +28,10 @@ def render_refused(context: Context) -> Markup:
     )
 
 
-def _accept(context: Context) -> Response:
-    try:
-        context.view.member.accept_change(context.path["run"], context.form.get("change", ""))
-    except ConfigError as error:
-        return context.error(str(error), 409)
-    return redirect("/requests?done=change")
+def _accept(context: Context) -> Outcome:
+    context.view.member.accept_change(context.path["run"], context.form.get("change", ""))
+    notice = "You changed the policy. The submitter can now ask again, with hansa resume or hansa submit."
+    return Outcome("/requests", notice)
 
 
-ROUTES: Final = (Route("/requests/{run}/change", _accept, methods=["POST"]),)
+ROUTES: Final = (Action("/requests/{run}/change", _accept, page="/requests"),)

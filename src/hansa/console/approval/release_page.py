@@ -1,30 +1,37 @@
-"""``GET /results`` lists the results that wait for the node's owner, and ``/results/RUN`` shows and decides on one.
+"""``GET /results`` lists the results that wait or are withheld, and ``/results/RUN`` shows and decides on one.
 
 ``/results/RUN/log`` shows and releases the log of the run's program.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from starlette.responses import Response
+from starlette.exceptions import HTTPException
 
+from hansa.console.actions import Action
 from hansa.console.approval.refusal_form import MAX_REASON_CHARS, read_reason
-from hansa.console.routing import Context, Route, redirect
+from hansa.console.outcomes import Outcome
+from hansa.console.routing import Context, Route
 from hansa.core.escaping import unmistakable
 from hansa.errors import ConfigError
 
-_OUTCOMES: Final = {
-    "release": "You released the result.",
-    "withhold": "You withheld the result.",
-    "log": "You released the log.",
-}
+if TYPE_CHECKING:
+    from hansa.deployment.guard.release.owner_messages import PendingRelease
 
 
 def _show_list(context: Context) -> str:
     results = [pending.result for pending in context.view.member.list_releases()]
-    outcome = _OUTCOMES.get(context.query("done"), "")
-    return context.render("console/approval/results.html", results=results, outcome=outcome)
+    return context.render("console/approval/results.html", results=results)
+
+
+def _find_result(context: Context) -> PendingRelease:
+    """Return the unreleased result of the run in the request's path."""
+    run = context.path["run"]
+    for pending in context.view.member.list_releases(run):
+        if pending.result.run == run:
+            return pending
+    raise ConfigError(f"no result of run {run[:80]!r} waits for release; it is already released, or was deleted")
 
 
 def _show_result(context: Context) -> str:
@@ -32,9 +39,7 @@ def _show_result(context: Context) -> str:
 
     member = context.view.member
     run = context.path["run"]
-    pending = next((pending for pending in member.list_releases(run) if pending.result.run == run), None)
-    if pending is None:
-        raise ConfigError(f"no result of run {run[:80]!r} waits for release")
+    pending = _find_result(context)
 
     result = pending.result
     preview = read_preview(member.credentials, run)
@@ -49,14 +54,19 @@ def _show_result(context: Context) -> str:
     )
 
 
-def _answer(context: Context) -> Response:
+def _answer(context: Context) -> Outcome:
     answer = context.form.get("answer", "")
     if answer not in ("release", "withhold"):
-        return context.error("the answer must be 'release' or 'withhold'", 400)
+        raise HTTPException(400, "the answer must be 'release' or 'withhold'")
 
-    reason = read_reason(context)
-    context.view.member.answer_release(context.path["run"], release=answer == "release", reason=reason)
-    return redirect(f"/results?done={answer}")
+    # A release is final, so a page that is older than a decision to withhold must not overrule it.
+    result = _find_result(context).result
+    if result.state == "withheld" and context.form.get("state") == "held":
+        raise ConfigError(f"the result of run {result.run} is already withheld")
+
+    context.view.member.answer_release(result.run, release=answer == "release", reason=read_reason(context))
+    verb = "released" if answer == "release" else "withheld"
+    return Outcome("/results", f"You {verb} the result of '{unmistakable(result.name)}', run {result.run}.")
 
 
 def _show_log(context: Context) -> str:
@@ -64,15 +74,16 @@ def _show_log(context: Context) -> str:
     return context.render("console/approval/log.html", log=log, result=log.release.result)
 
 
-def _release_log(context: Context) -> Response:
-    context.view.member.release_log(context.path["run"], context.form.get("digest", ""))
-    return redirect("/results?done=log")
+def _release_log(context: Context) -> Outcome:
+    run = context.path["run"]
+    context.view.member.release_log(run, context.form.get("digest", ""))
+    return Outcome("/results", f"You released the log of run {run}.")
 
 
 ROUTES: Final = (
     Route("/results", _show_list),
     Route("/results/{run}", _show_result),
     Route("/results/{run}/log", _show_log),
-    Route("/results/{run}/log", _release_log, methods=["POST"]),
-    Route("/results/{run}/decision", _answer, methods=["POST"]),
+    Action("/results/{run}/log", _release_log, page="/results/{run}/log"),
+    Action("/results/{run}/decision", _answer, page="/results"),
 )

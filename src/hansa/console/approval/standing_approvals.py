@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from typing import Final
 
-from starlette.responses import Response
+from hansa.console.actions import Action
+from hansa.console.outcomes import Outcome
+from hansa.console.routing import Context
 
-from hansa.console.routing import Context, Route, redirect
 
-
-def _revoke_definitions(context: Context) -> Response:
+def _revoke_definitions(context: Context) -> Outcome:
     context.view.member.revoke_definitions(context.form.get("data", ""), context.form.get("digest", ""))
-    return redirect("/requests?done=revoke")
+    return Outcome("/requests", "You revoked the approval of the definitions.")
 
 
-def _revoke_bundle(context: Context) -> Response:
+def _revoke_bundle(context: Context) -> Outcome:
     context.view.member.revoke_standing(context.form.get("run", ""))
-    return redirect("/requests?done=revoke")
+    return Outcome("/requests", "You revoked the approval of the code.")
 
 
 ROUTES: Final = (
-    Route("/definitions/revoke", _revoke_definitions, methods=["POST"]),
-    Route("/bundles/revoke", _revoke_bundle, methods=["POST"]),
+    Action("/definitions/revoke", _revoke_definitions, page="/requests"),
+    Action("/bundles/revoke", _revoke_bundle, page="/requests"),
 )

@@ -2,9 +2,11 @@
 
 ===============================  ================================================
 ``GET /members``                 the members and the open invitations
-``POST /members/invite``         creates an invitation, and shows its token once
+``POST /members/invite``         creates an invitation
+``GET /members/invite``          shows its token, to the session that created it
+``POST /members/NAME/cancel``    cancels an invitation, and no membership
 ``GET /members/NAME/revoke``     asks for confirmation
-``POST /members/NAME/revoke``    revokes a member or an invitation
+``POST /members/NAME/revoke``    revokes a member
 ===============================  ================================================
 """
 
@@ -14,14 +16,17 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from hansa.console.actions import Action, blaming_the_form
+from hansa.console.outcomes import Mistake, Outcome
 from hansa.console.routing import Context, Route, redirect
-from hansa.errors import ConfigError, IdentityError, NotAuthorized
+from hansa.errors import ConfigError, NotAuthorized
 from hansa.presentation.templating import render_page
 
 if TYPE_CHECKING:
-    from hansa.deployment.wire.api import CredentialList, MemberView
+    from hansa.deployment.wire.api import CredentialList, MemberView, OpenInvitation
 
 _DAY: Final = 86400.0
 _GRACE: Final = 0.05
@@ -42,13 +47,18 @@ def _show_members(context: Context) -> str:
     now = time.time()
     members = member.ask(api.ListMembers(), api.MemberList).members
     credentials = member.ask(api.ListCredentials(), api.CredentialList)
-    return render_members(context.top, context.csrf_token, members, credentials, now)
+    return render_members(context.top, context.csrf_token, members, credentials, now, context.mistake)
 
 
 def render_members(
-    top: str, csrf_token: str, members: Sequence[MemberView], credentials: CredentialList, now: float
+    top: str,
+    csrf_token: str,
+    members: Sequence[MemberView],
+    credentials: CredentialList,
+    now: float,
+    mistake: Mistake | None = None,
 ) -> str:
-    """Render the members and the open invitations at the POSIX time ``now``."""
+    """Render the members and the open invitations at the POSIX time ``now``, and any ``mistake`` in the form to invite."""
     nodes = [view for view in members if view.kind == "node" and view.state != "revoked"]
     return render_page(
         "console/operations/members.html",
@@ -57,6 +67,7 @@ def render_members(
         members=members,
         credentials=credentials,
         now=now,
+        mistake=mistake,
         n_nodes=len(nodes),
         n_connected=sum(view.state == "connected" for view in nodes),
         states=_STATES,
@@ -84,21 +95,56 @@ def _describe_expiry(member: MemberView, renew_at: float | None, now: float) -> 
     return _REMEDIES.get(member.kind, "renewal due: any command of this member renews it, if the hub allows that")
 
 
-def _invite(context: Context) -> str | Response:
+def _find_invitation(context: Context, name: str) -> OpenInvitation | None:
+    """Return an open invitation of this name, if there is one."""
     from hansa.deployment.wire import api
 
-    member = context.view.member
+    invitations = context.view.member.ask(api.ListCredentials(), api.CredentialList).invitations
+    return next((invitation for invitation in invitations if invitation.name == name), None)
+
+
+def _invite(context: Context) -> Outcome:
+    from hansa.deployment.wire import api
+
     name = context.form.get("name", "").strip()
     kind = context.form.get("kind", "node")
-    try:
-        invited = member.ask(api.Invite(name, kind), api.Invited)
-    except (ConfigError, IdentityError) as error:
-        return context.error(str(error), 400)
+    with blaming_the_form():
+        if _find_invitation(context, name) is not None:
+            raise ConfigError(f"{name!r} already has an open invitation; to get a new token, cancel it first")
+        invited = context.view.member.ask(api.Invite(name, kind), api.Invited)
 
-    expires = _format_time(invited.expires)
+    return Outcome("/members/invite", invitation=invited.token)
+
+
+def _show_invitation(context: Context) -> str | Response:
+    """Show the token that this session has just created, for as long as it can be used."""
+    from hansa.deployment.identity.invitation import read_invitation
+
+    token = "" if context.outcome is None else context.outcome.invitation
+    invitation = _find_invitation(context, read_invitation(token).name) if token else None
+    if invitation is None:
+        return redirect("/members")
+
     return context.render(
-        "console/operations/invitation.html", name=name, kind=kind, token=invited.token, expires=expires
+        "console/operations/invitation.html",
+        name=invitation.name,
+        kind=invitation.kind,
+        token=token,
+        expires=_format_time(invitation.expires),
     )
+
+
+def _cancel_invitation(context: Context) -> Outcome:
+    from hansa.deployment.wire import api
+
+    name = context.path["name"]
+    try:
+        expires = float(context.form.get("expires", ""))
+    except ValueError:
+        raise HTTPException(400, "the form must name the invitation by its expiry time") from None
+
+    context.view.member.ask(api.CancelInvitation(name, expires), api.Done)
+    return Outcome("/members", f"You cancelled the invitation of {name}.")
 
 
 def _confirm_revocation(context: Context) -> str:
@@ -109,16 +155,17 @@ def _confirm_revocation(context: Context) -> str:
     return context.render("console/operations/revoke.html", name=name)
 
 
-def _revoke(context: Context) -> Response:
+def _revoke(context: Context) -> Outcome:
     from hansa.deployment.wire import api
 
     member = context.view.member
-    try:
-        member.ask(api.Revoke(context.path["name"]), api.Done)
-    except ConfigError as error:
-        return context.error(str(error), 409)
+    name = context.path["name"]
+    states = {view.name: view.state for view in member.ask(api.ListMembers(), api.MemberList).members}
+    if states.get(name) == "revoked":
+        raise ConfigError(f"{name} is already revoked")
 
-    return redirect("/members")
+    member.ask(api.Revoke(name), api.Done)
+    return Outcome("/members", f"You revoked {name}.")
 
 
 def _format_time(seconds: float) -> str:
@@ -127,7 +174,9 @@ def _format_time(seconds: float) -> str:
 
 ROUTES: Final = (
     Route("/members", _show_members),
-    Route("/members/invite", _invite, methods=["POST"]),
+    Route("/members/invite", _show_invitation),
+    Action("/members/invite", _invite, page="/members"),
+    Action("/members/{name}/cancel", _cancel_invitation, page="/members"),
     Route("/members/{name}/revoke", _confirm_revocation),
-    Route("/members/{name}/revoke", _revoke, methods=["POST"]),
+    Action("/members/{name}/revoke", _revoke, page="/members"),
 )

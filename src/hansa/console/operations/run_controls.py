@@ -12,11 +12,11 @@ from __future__ import annotations
 from typing import Final
 
 from markupsafe import Markup
-from starlette.responses import Response
 
 from hansa.console import pages
-from hansa.console.routing import Context, Route, redirect
-from hansa.errors import ConfigError
+from hansa.console.actions import Action
+from hansa.console.outcomes import Outcome
+from hansa.console.routing import Context, Route
 from hansa.presentation.html_blocks import EMPTY
 from hansa.presentation.templating import render
 
@@ -55,35 +55,23 @@ def _confirm_stop(context: Context) -> str:
     return context.render("console/operations/stop.html", view=view, url=pages.make_run_url(view.run))
 
 
-def _stop(context: Context) -> Response:
+def _stop(context: Context) -> Outcome:
     from hansa.deployment.wire import api
 
-    member = context.view.member
     run = context.path["run"]
-    try:
-        member.ask(api.StopRun(run), api.Done)
-    except ConfigError as error:  # it has ended meanwhile
-        return context.error(str(error), 409)
-
-    context.view.invalidate()
-    return redirect(pages.make_run_url(run))
+    context.view.member.ask(api.StopRun(run), api.Done)
+    return Outcome(pages.make_run_url(run), "You stopped the run.")
 
 
-def _resume(context: Context) -> Response:
+def _resume(context: Context) -> Outcome:
     from hansa.deployment.wire import api
 
-    member = context.view.member
-    try:
-        resumed = member.ask(api.ResumeRun(context.path["run"]), api.Submitted)
-    except ConfigError as error:
-        return context.error(str(error), 409)
-
-    context.view.invalidate()
-    return redirect(pages.make_run_url(resumed.run))
+    resumed = context.view.member.ask(api.ResumeRun(context.path["run"]), api.Submitted)
+    return Outcome(pages.make_run_url(resumed.run), "You resumed the run.")
 
 
 ROUTES: Final = (
     Route("/runs/{run}/stop", _confirm_stop),
-    Route("/runs/{run}/stop", _stop, methods=["POST"]),
-    Route("/runs/{run}/resume", _resume, methods=["POST"]),
+    Action("/runs/{run}/stop", _stop, page="/runs/{run}"),
+    Action("/runs/{run}/resume", _resume, page="/runs/{run}"),
 )

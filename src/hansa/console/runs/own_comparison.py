@@ -10,11 +10,12 @@ from __future__ import annotations
 from typing import Final
 
 from markupsafe import Markup
-from starlette.responses import Response
 
 from hansa.artifacts.saved_run import SavedRun
+from hansa.console.actions import Action
+from hansa.console.outcomes import Outcome
 from hansa.console.pages import make_run_url
-from hansa.console.routing import Context, Route, redirect
+from hansa.console.routing import Context
 from hansa.presentation.html_blocks import EMPTY
 from hansa.presentation.templating import render
 from hansa.reporting import facts
@@ -41,9 +42,9 @@ def render_own_comparison(context: Context, run: SavedRun) -> Markup:
     )
 
 
-def _start(context: Context) -> Response:
+def _start(context: Context) -> Outcome:
     context.view.member.request_comparison(context.path["run"])
-    return redirect(make_run_url(context.path["run"]))
+    return Outcome(make_run_url(context.path["run"]))
 
 
-ROUTES: Final = (Route("/runs/{run}/alone", _start, methods=["POST"]),)
+ROUTES: Final = (Action("/runs/{run}/alone", _start, page="/runs/{run}"),)

@@ -106,6 +106,7 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
     "forgot": ("{by} deleted the run {run}", "The run {run} was deleted"),
     "part-restored": ("{by} restored the model part of {party} from a fetched folder",),
     "invited": ("{by} invited the {member} {name}",),
+    "invitation-cancelled": ("{by} cancelled the invitation of {name}",),
     "certified": ("The {member} {name} received a certificate",),
     "readmitted": ("The {member} {name} renewed its certificate, which had expired on {expired}",),
     "adopted": ("A certificate of the {member} {name} from after the backup was accepted",),

@@ -52,6 +52,7 @@ from hansa.core.codes import Code
 from hansa.core.embedding_progress import watch_progress
 from hansa.core.table.column_survey import Survey
 from hansa.core.table.run_schema import RunSchema
+from hansa.deployment.audit_log.decisions import describe_rejections
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
 from hansa.deployment.guard.approvals import Approval, Approvals
@@ -86,9 +87,10 @@ from hansa.deployment.wire.reasons import (
     LoadingData,
     Obstacles,
     OnStandby,
+    Rejected,
     StateOutdated,
 )
-from hansa.deployment.wire.releases import Hold
+from hansa.deployment.wire.releases import MAX_REASON_CHARS, Hold
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, HansaError, PolicyRefused
 from hansa.plan.resolved import shorten
@@ -117,6 +119,7 @@ class PendingOffer:
         approvals: the valid approvals so far.
         missing: the approvers who have not signed yet.
         before: the last related plan that this node approved; see :func:`~hansa.deployment.guard.run_facts.find_related`.
+        rejections: a sentence on each time that the owner has rejected this run before it was resumed.
     """
 
     run: str
@@ -133,6 +136,7 @@ class PendingOffer:
     approvals: tuple[Approval, ...] = ()
     missing: tuple[str, ...] = ()
     before: str = ""
+    rejections: tuple[str, ...] = ()
 
 
 class DatasetSpend(NamedTuple):
@@ -285,6 +289,7 @@ class Offers:
             facts=facts,
             privacy=self._budgets.cost(offer, described.summary, described.statement),
             before=shorten(related.plan) if related else "",
+            rejections=describe_rejections(self._audit.path, run.run, offer.attempt),
         )
 
         if self._policy_for(offer).approvers:
@@ -403,25 +408,36 @@ class Offers:
         return offers
 
     def refuse(self, run: str, reason: str, *, by: str = "owner") -> None:
-        """Refuse a run on the owner's behalf. The audit record names ``by``.
+        """Refuse a run on the owner's behalf, with a reason for its submitter. The audit record names ``by``.
 
         Raises:
             ConfigError: the run is not pending.
         """
         self._require_pending(run)
-        reason = reason or "refused by its owner"
+        reason = reason[:MAX_REASON_CHARS]
         self._audit.append("refused", run=run, by=by, reason=reason)
-        self._answer(self._runs.offer(run), "refused", reason)
+        self._answer(self._runs.offer(run), "refused", Rejected(reason))
         self.consider_next()
 
     def _require_pending(self, run: str) -> None:
-        """Raise ``ConfigError`` unless a run awaits the owner's decision; for one that has ended, the error says why."""
-        if self._runs.state(run) == "pending":
-            return
+        """Raise ``ConfigError`` unless a run awaits the owner's decision; the error says what has become of it."""
+        if self._runs.state(run) != "pending":
+            raise ConfigError(self._explain_not_pending(run))
 
-        end_reasons = {ended.run: ended.reason for ended in self._runs.all(("ended",))}
-        hint = end_reasons.get(run) or "see: hansa pending"
-        raise ConfigError(f"no run {run!r} is awaiting approval; {hint}")
+    def _explain_not_pending(self, run: str) -> str:
+        """Return why the owner cannot decide on a run."""
+        state = self._runs.state(run)
+        if state in ("approved", "accepted", "started"):
+            return f"run {run} is already approved"
+        if state not in ("refused", "ended"):
+            return f"no run {run!r} is awaiting approval; see: hansa pending"
+
+        (reason,) = (each.reason for each in self._runs.all((state,)) if each.run == run)
+        if state == "refused":
+            return f"run {run} is already refused: {reason}"
+
+        ending = "has already ended" if self._runs.began(run) is None else "is already approved, and has ended"
+        return f"run {run} {ending}: {reason or 'it completed'}"
 
     def _mark_approved(self, run: str, *, is_standing: bool = False) -> None:
         """Record that a run has all its approvals. It is accepted as soon as a slot is free."""
@@ -612,7 +628,7 @@ class Offers:
             purpose = describe_purpose(self._runs.described(run))
             self._audit.append("judged", run=run, plan=offer.digest, refused=True, reason=str(refusal), **purpose)
             self._answer(offer, "refused", refusal)
-            if isinstance(refusal, str):  # only a code tells it from a rejection by the owner
+            if isinstance(refusal, str):  # only a code puts it on the owner's list of refused requests
                 self._set_state(run, "refused", Obstacles((refusal,)))
             return
 

@@ -201,6 +201,7 @@ _RUN_RESOURCES: Final = ("model", "metrics", "logs")
 _OBJECTLESS_ACTIONS: Final[dict[tuple[str, str], str]] = {
     ("submit", "run"): "submit runs",
     ("invite", "invitation"): "invite members",
+    ("revoke", "invitation"): "cancel invitations",
     ("revoke", "member"): "revoke members",
     ("see", "member"): "see the members",
     ("see", "catalogue"): "list the nodes and their data",

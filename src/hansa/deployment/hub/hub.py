@@ -493,6 +493,27 @@ class Hub:
         self.log.info("invited", peer=name, kind=kind, by=by)
         return api.Invited(token, now + seconds)
 
+    def cancel_invitation(self, request: api.CancelInvitation, by: str, *, through: str | None = None) -> None:
+        """Cancel open invitations, and leave a member of the same name alone.
+
+        Raises:
+            ConfigError: there is no such invitation.
+        """
+        now = self.clock()
+        expiries = [expires for name, _, expires in self.members.list_open_invitations(now) if name == request.name]
+        matching = [expires for expires in expiries if request.expires in (None, expires)]
+        if not matching:
+            raise ConfigError(
+                f"no such invitation of {request.name[:80]!r} is open: it was used or cancelled, or has expired"
+            )
+
+        for expires in matching:
+            self.members.cancel_invitation(request.name, expires, now)
+        with self._recording():
+            self.audit.append("invitation-cancelled", name=request.name, by=by, through=through)
+
+        self.log.info("invitation cancelled", peer=request.name, by=by)
+
     def enrol(self, invited: Certificate, asked: api.Enrol) -> api.Certified:
         """Redeem an invitation and issue the new member's certificate.
 

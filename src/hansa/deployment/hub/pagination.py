@@ -34,7 +34,7 @@ def page(runs: Runs, kind: str, name: str, request: ListRuns) -> RunList:
     views = list[RunView]()
     remaining_bytes = MAX_PAGE_BYTES
     for run in visible[: request.most]:
-        view = runs.view(runs.run_events.get(run))
+        view = runs.view(runs.run_events.get(run), (kind, name))
         if kind == "node":
             view = _redact_for_node(view, name)
         view = truncate_to_fit(view)

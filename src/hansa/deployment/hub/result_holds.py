@@ -14,6 +14,7 @@ from typing import final
 
 from hansa.core.codes import Code
 from hansa.deployment.guard.policy import submitter_name
+from hansa.deployment.hub.owner_reasons import Member, restrict_hold_reasons
 from hansa.deployment.hub.run_events import RunEvents, request_of
 from hansa.deployment.identity.names import Identity
 from hansa.deployment.identity.oidc_users import DelegateIdentity
@@ -68,20 +69,21 @@ class ResultHolds:
             return False
         return any(hold.state != "released" for hold in holds)
 
-    def explain(self, run: str) -> Code:
-        """Return why the result of a completed run is hidden."""
-        code = find_hold_code(run, self._table.of(run))
+    def explain(self, run: str, reader: Member) -> Code:
+        """Return why the result of a completed run is hidden from ``reader``."""
+        holds = restrict_hold_reasons(self._table.of(run), self._run_events.get(run).owner, reader)
+        code = find_hold_code(run, holds)
         assert code is not None
         return code
 
     def list_held(self, node: str, request: ListHeld) -> HeldList:
         """Return the results that a node can still release."""
-        matching = [
-            (run, hold)
-            for run, hold in self._table.list_unreleased(node)
-            if (run.startswith(request.prefix) if request.prefix else hold.state == "held")
-        ]
-        return HeldList(tuple(_describe_held(self._run_events.get(run), hold) for run, hold in matching[:MAX_LISTED]))
+        matching = [(run, hold) for run, hold in self._table.list_unreleased(node) if run.startswith(request.prefix)]
+        undecided = [(run, hold) for run, hold in matching if hold.state == "held"]
+        withheld = [(run, hold) for run, hold in reversed(matching) if hold.state == "withheld"]
+
+        listed = [*undecided, *withheld][:MAX_LISTED]
+        return HeldList(tuple(_describe_held(self._run_events.get(run), hold) for run, hold in listed))
 
     def decide(self, node: str, decision: DecideRelease) -> HeldResult:
         """Apply a node's decision, and return the result that it concerns.
@@ -102,7 +104,8 @@ class ResultHolds:
 
         hold = Hold(node, "released") if decision.release else Hold(node, "withheld", decision.reason)
         self._table.put(run, hold)
-        self._run_events.record(run, events.ReleaseDecided(node, decision.release, hold.reason), party=node)
+        self._run_events.record(run, events.ReleaseDecided(node, decision.release), party=node)
+        self._run_events.record_reason(run, node, hold.reason)
         self.announce_wait(run)
         return _describe_held(record, hold)
 

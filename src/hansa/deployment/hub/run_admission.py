@@ -73,6 +73,7 @@ from hansa.deployment.wire.reasons import (
     DataMismatch,
     DataUnusable,
     OnStandby,
+    Rejected,
     StateOutdated,
     is_occupied,
 )
@@ -308,6 +309,8 @@ class Joining:
             self._run_events.record(
                 record.run, events.Answered(node, answer.verdict, answer.reason, occupied), party=node
             )
+        if isinstance(answer.code, Rejected) and answer.verdict == "refused":
+            self._run_events.record_reason(record.run, node, answer.code.reason)
 
     def node_lost_state(self, record: Record, node: str, cause: str) -> None:
         """Treat a node that has lost its offer, or cannot accept it, as having refused."""

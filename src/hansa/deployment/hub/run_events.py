@@ -17,8 +17,9 @@ from hansa.deployment.store.tables.result_holds import HoldTable
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Event, Submit
 from hansa.deployment.wire.data_shape import DataShape
-from hansa.deployment.wire.events import EventCode
+from hansa.deployment.wire.events import EventCode, ReasonGiven
 from hansa.deployment.wire.packets import Absences, End, Offer, RequestSurvey, Standby, Start
+from hansa.deployment.wire.releases import MAX_REASON_CHARS
 from hansa.deployment.wire.worker_messages import Described
 
 
@@ -81,6 +82,11 @@ class RunEvents:
         """Record an event of a run, and wake its readers."""
         self._publish(self.table.add_event(self.clock(), run, code.kind, str(code), party, round, code=code))
 
+    def record_reason(self, run: str, node: str, reason: str) -> None:
+        """Record an owner's reason for the submitter, if there is one; see :mod:`.owner_reasons`."""
+        if reason:
+            self.record(run, ReasonGiven(node, reason[:MAX_REASON_CHARS]))
+
     def record_round(self, run: str, party: str, progress: Progress, frame: bytes, pace: bytes | None) -> None:
         """Record a party's report on a round, given decoded and as its ``frame``, and wake the run's readers."""
         self._publish(
@@ -91,7 +97,10 @@ class RunEvents:
         news = self._wakeups.pop(event.run, None)
         if news is not None:
             self._db.after_commit(news.set)
-        self.log.info(event.kind, run=event.run, party=event.party or None, round=event.round, text=event.text or None)
+
+        if event.kind != ReasonGiven.kind:
+            text = event.text or None
+            self.log.info(event.kind, run=event.run, party=event.party or None, round=event.round, text=text)
 
     def send(
         self,

@@ -99,7 +99,7 @@ def write_run(
     if record.status in _STATUS:
         end = RunEnd(
             status=_STATUS[record.status],
-            cause=record.cause,
+            cause=view.cause,
             seconds=timeline.measure_seconds(record.ended),
             traffic=_traffic_by_class(record.described, traffic),
             remedy=record.remedy,

@@ -115,7 +115,8 @@ class RunFolders:
 
         # The files are written on a thread. The database is read only on the event loop.
         rounds = self._stream_events(record.run, reader, asyncio.get_running_loop())
-        view = add_former_parties(self._hub.runs.view(record), self._hub.runs.run_events.attempts.of(record.run))
+        view = self._hub.runs.view(record, (reader.kind, reader.name))
+        view = add_former_parties(view, self._hub.runs.run_events.attempts.of(record.run))
         traffic = self._hub.runs.table.traffic(record.run)
         accepted = (seat for seat in self._hub.runs.table.seats(record.run) if seat.answer == "accepted")
         shape = shape_of(record.described, accepted)

@@ -35,6 +35,7 @@ from hansa.deployment.hub.coordinators import list_coordinators_of
 from hansa.deployment.hub.lifecycle.slots import awaits_approval, select_competitors
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.node_history import NodeHistory
+from hansa.deployment.hub.owner_reasons import Member, restrict_reasons
 from hansa.deployment.hub.placement import place, require_enough
 from hansa.deployment.hub.published_variants import (
     find_okamoto_uchiyama_variant,
@@ -354,7 +355,7 @@ class Runs:
 
             newest = runs[-1]
             if self.holds.hides(newest):
-                code = self.holds.explain(newest)
+                code = self.holds.explain(newest, owner)
                 error = ConfigError(f"[inputs] {name}: {code}")
                 error.code = code
                 raise error
@@ -480,13 +481,13 @@ class Runs:
         self.run_events.forget(run)
         self._update_gauges()
 
-    def view(self, record: Record) -> RunView:
-        """Return the API view of a run. The caller checks authorization."""
+    def view(self, record: Record, reader: Member | None = None) -> RunView:
+        """Return the API view of a run, with the owners' reasons that ``reader`` may read. The caller checks authorization."""
         plan = record.described
         _, owner_name = record.owner
         seats = tuple(self._view_seat(record, seat) for seat in self.table.seats(record.run))
 
-        return RunView(
+        view = RunView(
             run=record.run,
             name=record.name,
             owner=owner_name,
@@ -503,6 +504,7 @@ class Runs:
             participants=seats,
             holds=self.run_events.holds.of(record.run),
         )
+        return restrict_reasons(view, record.owner, reader)
 
     def count_unapproved(self) -> int:
         """Return the number of runs that wait for the owner of a node."""

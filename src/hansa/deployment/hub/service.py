@@ -240,7 +240,7 @@ class Service:
             holds = self._hub.runs.holds
             if holds.hides(record.run, who.identity):
                 if with_model and record.status == "completed":
-                    raise NotAuthorized.from_code(holds.explain(record.run))
+                    raise NotAuthorized.from_code(holds.explain(record.run, (who.identity.kind, who.identity.name)))
                 with_model = False
 
             self._fetches.count(f"{caller.identity.name} {who.identity.name}", "fetches")
@@ -309,7 +309,7 @@ class Service:
                 return self._answer_about_holds(who, request)
             case api.StopRun() | api.ReleaseParty() | api.ResumeRun() | api.ForgetRun():
                 return self._control_run(who, request, through)
-            case api.Invite() | api.Revoke() | api.RecordBackup():
+            case api.Invite() | api.CancelInvitation() | api.Revoke() | api.RecordBackup():
                 return await self._administer(who, request, through)
             case ListNodes() | api.ListMembers() | api.ListCredentials():
                 return self._read_members(who, request)
@@ -347,7 +347,7 @@ class Service:
 
         result = holds.decide(name, request)
         outcome = "result-released" if request.release else "result-withheld"
-        self._hub.record(outcome, who, run=result.run, sha256=result.digest, reason=request.reason or None)
+        self._hub.record(outcome, who, run=result.run, sha256=result.digest)
         return api.Done()
 
     async def _answer_about_fleets(
@@ -484,9 +484,12 @@ class Service:
                 return api.Done()
 
     async def _administer(
-        self, who: Actor, request: api.Invite | api.Revoke | api.RecordBackup, through: str | None
+        self,
+        who: Actor,
+        request: api.Invite | api.CancelInvitation | api.Revoke | api.RecordBackup,
+        through: str | None,
     ) -> Message:
-        """Invite or revoke a member, or record a backup. ``through`` is as for :meth:`_control_run`."""
+        """Change the members or invitations, or record a backup. ``through`` is as for :meth:`_control_run`."""
         kind = who.identity.kind
         name = who.identity.name
 
@@ -494,6 +497,10 @@ class Service:
             case api.Invite():
                 allow(kind, name, "invite", Resource("invitation"))
                 return self._hub.invite(request, describe_actor(who, with_kind=False), through=through)
+            case api.CancelInvitation():
+                allow(kind, name, "revoke", Resource("invitation"))
+                self._hub.cancel_invitation(request, describe_actor(who, with_kind=False), through=through)
+                return api.Done()
             case api.Revoke():
                 allow(kind, name, "revoke", Resource("member"))
                 await self._hub.revoke(request.name, describe_actor(who, with_kind=False), through=through)

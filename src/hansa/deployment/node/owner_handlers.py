@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from hashlib import sha256
+
 from msgspec.structs import asdict, replace
 
 from hansa.core.message import Message
@@ -33,11 +35,13 @@ from hansa.deployment.node.owner_messages import (
     Approve,
     Approved,
     AskProgram,
+    CountAsked,
     DataWarnings,
     Decide,
     Kept,
     KeptList,
     ListAsked,
+    PendingCount,
     PendingList,
     PendingRun,
     ProgramAnswer,
@@ -60,6 +64,9 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
     """Carry out a request, and return its response."""
     if isinstance(request, ListAsked):
         return _list_offers(node)
+
+    if isinstance(request, CountAsked):
+        return _count_offers(node)
 
     if isinstance(request, ShowKept):
         stored = _list_local_results(node, request.run)
@@ -246,6 +253,13 @@ def _list_offers(node: Node) -> PendingList:
     return PendingList(runs, spent)
 
 
+def _count_offers(node: Node) -> PendingCount:
+    """Return the number of pending runs, and a digest of the pending and the refused ones."""
+    pending = [(each.run, each.since, node.runs.review(each.run) is None) for each in node.runs.all(("pending",))]
+    refused = node.runs.list_refused(since=0.0)
+    return PendingCount(len(pending), sha256(repr((pending, refused)).encode()).hexdigest())
+
+
 def _to_pending_run(offer: PendingOffer) -> PendingRun:
     """Convert an offer to its form on the wire."""
     return PendingRun(
@@ -259,6 +273,7 @@ def _to_pending_run(offer: PendingOffer) -> PendingRun:
         approvals=offer.approvals,
         missing=offer.missing,
         before=offer.before,
+        rejections=offer.rejections,
         statement=offer.statement,
         facts=offer.facts,
     )

@@ -65,6 +65,7 @@ class PendingRun(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     approvals: tuple[Approval, ...] = ()
     missing: tuple[str, ...] = ()
     before: str = ""
+    rejections: tuple[str, ...] = ()
 
     @property
     def is_loading(self) -> bool:
@@ -94,6 +95,23 @@ class PendingList(Message, frozen=True):
 
     runs: tuple[PendingRun, ...]
     spent: tuple[Spent, ...] = ()
+
+
+class CountAsked(Message, frozen=True):
+    """Request for the number of pending runs. Unlike :class:`ListAsked`, it is cheap enough for a page to poll."""
+
+    tag = "hansa.control.count-asked/1"
+    discloses = "only the caller's identity"
+
+
+class PendingCount(Message, frozen=True):
+    """The number of pending runs, and a ``version`` that changes when a request arrives, is read, or is decided."""
+
+    tag = "hansa.control.asked-count/1"
+    discloses = "the number of this party's pending runs, to its owner"
+
+    runs: int
+    version: str
 
 
 class Approve(Message, frozen=True):
@@ -240,6 +258,7 @@ OWNER_REQUESTS: Final = (
     ShowBudgets,
     ConfirmBudget,
     ListAsked,
+    CountAsked,
     Approve,
     Refuse,
     Decide,

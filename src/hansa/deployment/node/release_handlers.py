@@ -51,7 +51,7 @@ _RUN_ID_LENGTH: Final = 16
 
 
 async def list_releases(node: Node, request: ListReleases) -> ReleaseList:
-    """Return the results that wait for the owner."""
+    """Return the results that wait for the owner, and those that the owner has withheld."""
     results = await _list_held(node, request.prefix)
     return ReleaseList(tuple(_describe_pending(node, result, "result") for result in results))
 
@@ -65,7 +65,7 @@ async def answer_release(node: Node, request: AnswerRelease) -> Approved:
     run = request.run
     result = next((held for held in await _list_held(node, run) if held.run == run), None)
     if result is None:
-        raise ConfigError(f"no result of run {run!r} waits for release; see: hansa release")
+        raise ConfigError(f"no result of run {run!r} waits for release; it is already released, or was deleted")
 
     by = "owner" if request.user is None else request.user.label
     approvers = _get_approvers(node, result)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 
 import msgspec
@@ -22,7 +23,7 @@ class Preview(msgspec.Struct, frozen=True):
     Args:
         answer: the lines of a query's answer, with all its tables; empty for a model.
         facts: labelled facts on the run and its model.
-        metrics: the last value of each metric.
+        metrics: the last value of each metric that has one.
         notes: the rounds' notes, such as on values that were suppressed.
     """
 
@@ -58,11 +59,16 @@ def read_preview(credentials: Credentials, run: str) -> Preview:
     answer = read_answer(saved.status)
     answer_text = get_answer(saved.status, "text") if answer is None else format_answer(answer, complete=True)
 
+    metrics = {name: value for name, value in saved.metrics.items() if not math.isnan(value)}
+    notes = list(dict.fromkeys(record.note for record in saved.records if record.note))
+    if missing := [name for name in saved.metrics if name not in metrics]:
+        notes.append(f"These metrics have no value, because they are withheld or undefined: {', '.join(missing)}.")
+
     return Preview(
         answer=_make_printable(answer_text.splitlines()),
         facts={label: printable(fact, _MAX_LINE_CHARS) for label, fact in facts.items() if fact},
-        metrics={printable(name): value for name, value in saved.metrics.items()},
-        notes=_make_printable(dict.fromkeys(record.note for record in saved.records if record.note)),
+        metrics={printable(name): value for name, value in metrics.items()},
+        notes=_make_printable(notes),
     )
 
 

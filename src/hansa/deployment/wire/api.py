@@ -285,7 +285,7 @@ class Event(Message, frozen=True):
         number: a sequence number that increases across all of the hub's events.
         time: POSIX seconds on the hub's clock.
         run: the run ID.
-        kind: "status", "answer", "round", "trouble", "refused" or "note".
+        kind: "status", "answer", "reason", "round", "trouble", "refused" or "note".
         party, round: the party and round that the event concerns, if any.
         text: a human-readable message.
         progress: for a round, an encoded :class:`~hansa.core.protocol.Progress` frame.
@@ -405,6 +405,21 @@ class Revoke(Message, frozen=True):
     discloses = "only the caller's identity"
 
     name: str
+
+
+class CancelInvitation(Message, frozen=True):
+    """Request to cancel unused invitations. A member of the same name stays a member.
+
+    Args:
+        name: the invited name.
+        expires: the expiry time of the one invitation to cancel, as it is listed; nil for all of that name.
+    """
+
+    tag = "hansa.api.cancel-invitation/1"
+    discloses = "only the caller's identity"
+
+    name: str
+    expires: float | None = None
 
 
 class RecordBackup(Message, frozen=True):
@@ -654,6 +669,7 @@ REQUESTS: Final[tuple[type[Message], ...]] = (
     ReadEvents,
     Invite,
     Revoke,
+    CancelInvitation,
     RecordBackup,
     ListMembers,
     Enrol,
@@ -690,6 +706,7 @@ DELEGABLE: Final = (
     ResumeWithParties,
     Invite,
     Revoke,
+    CancelInvitation,
     SummarizeRuns,
 )
 """Requests that an operator's console may make on a member's behalf. It may also watch runs and fetch their files."""

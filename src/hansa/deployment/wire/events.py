@@ -142,6 +142,19 @@ class Answered(EventCode, frozen=True, tag="answered"):
 
 
 @final
+class ReasonGiven(EventCode, frozen=True, tag="reason-given"):
+    """The owner of `node` has rejected the run or withheld its result for this `reason`. Only the submitter gets this event."""
+
+    kind: ClassVar[str] = "reason"
+
+    node: str
+    reason: str
+
+    def __str__(self) -> str:
+        return f"the owner of {self.node} writes: {self.reason}"
+
+
+@final
 class Excluded(EventCode, frozen=True, tag="excluded"):
     """The hub excluded a node that had accepted, because its data does not match that of the others."""
 
@@ -468,15 +481,14 @@ class Ended(EventCode, frozen=True, tag="ended"):
 
 @final
 class ReleaseDecided(EventCode, frozen=True, tag="release-decided"):
-    """A node's owner has `released` the result of a completed run, or else has withheld it for this `reason`."""
+    """A node's owner has `released` the result of a completed run, or else has withheld it. `reason` is left empty."""
 
     node: str
     released: bool
     reason: str = ""
 
     def __str__(self) -> str:
-        sentence = f"{self.node} {'released' if self.released else 'withheld'} the result"
-        return f"{sentence}: {self.reason}" if self.reason else sentence
+        return f"{self.node} {'released' if self.released else 'withheld'} the result"
 
 
 @final
@@ -501,6 +513,7 @@ EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     AwaitingOffline,
     Waiting,
     Answered,
+    ReasonGiven,
     Excluded,
     ModelLimited,
     SitesDiffer,

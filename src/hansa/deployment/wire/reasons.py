@@ -1,7 +1,6 @@
 """The codes of a node's answer to an offer, of a rejected request, and of a program's failure.
 
-:mod:`hansa.core.codes` explains how codes are sent and stored. A reason on which nothing depends, such as the words of
-an owner who refuses a run, has only its sentence.
+:mod:`hansa.core.codes` explains how codes are sent and stored. A reason on which nothing depends has only its sentence.
 """
 
 from __future__ import annotations
@@ -216,6 +215,16 @@ class DatasetFrozen(Code, frozen=True, tag="dataset-frozen"):
         )
 
 
+@final
+class Rejected(Code, frozen=True, tag="rejected"):
+    """The node's owner has rejected the run. Their `reason` is for the submitter alone, so the sentence omits it."""
+
+    reason: str = ""
+
+    def __str__(self) -> str:
+        return "its owner's decision"
+
+
 # Why the hub excludes a node that has accepted.
 
 
@@ -242,6 +251,7 @@ ANSWER_CODES: Final[tuple[type[Code], ...]] = (
     DataUnusable,
     StateOutdated,
     DatasetFrozen,
+    Rejected,
     DataMismatch,
 )
 

@@ -27,7 +27,7 @@ class Hold(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Args:
         node: the node whose owner decides.
         state: "held" until the owner decides, and then "released" or "withheld".
-        reason: the owner's reason for withholding the result; may be empty.
+        reason: the owner's reason for withholding the result; empty for all but the submitter and that node.
     """
 
     node: str
@@ -39,7 +39,7 @@ class ListHeld(Message, frozen=True):
     """A node's request for the completed runs whose results it has not released.
 
     Args:
-        prefix: list only runs whose ID has this prefix, including withheld ones. If it is empty, those are left out.
+        prefix: list only runs whose ID has this prefix.
     """
 
     tag = "hansa.api.list-held/1"
@@ -71,7 +71,7 @@ class HeldList(Message, frozen=True):
     """Response to :class:`ListHeld`.
 
     Args:
-        results: at most 200, the oldest first.
+        results: at most 200: the undecided ones from the oldest on, and then the withheld ones from the latest on.
     """
 
     tag = "hansa.api.held-list/1"

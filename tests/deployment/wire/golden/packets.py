@@ -161,6 +161,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.api.read-events/1", {"run": RUN, "after": 0, "follow": True}),
         ("hansa.api.invite/1", {"name": "hospital-a", "kind": "node", "seconds": 3600.0}),
         ("hansa.api.revoke/1", {"name": "hospital-a"}),
+        ("hansa.api.cancel-invitation/1", {"name": "hospital-a", "expires": 1800000000.5}),
         ("hansa.api.record-backup/1", {}),
         ("hansa.api.list-members/1", {}),
         ("hansa.api.list-credentials/1", {}),

@@ -10,7 +10,7 @@ from hansa.deployment.wire.releases import HeldResult
 
 
 class ListReleases(Message, frozen=True):
-    """Request for the results that wait for the owner; see :class:`~hansa.deployment.wire.releases.ListHeld`."""
+    """Request for the results that the owner has not released; see :class:`~hansa.deployment.wire.releases.ListHeld`."""
 
     tag = "hansa.control.list-releases/1"
     discloses = "only the caller's identity"

@@ -46,7 +46,7 @@ def split_review(request: PendingRun) -> tuple[list[Section], list[Section]]:
     risks = [Item("Also", points=tuple(others))] if others else []
     risks += [*_collect_warnings(sections), *_describe_protection(statement, facts, sections)]
     overview = [
-        _summarize_request(sections["who"], statement, facts),
+        _recall_rejections(_summarize_request(sections["who"], statement, facts), request.rejections),
         Section("why", "Why", quote_purpose(statement.purpose)),
         replace(sections["data"], items=tuple(_summarize_data(facts))),
         flows.summarize_outflow(statement, facts, unmistakable(request.submitter)),
@@ -103,6 +103,13 @@ def _summarize_request(section: Section, statement: Statement, facts: RunFacts) 
         counts = [kind if count == 1 else f"{kind} ({count})" for kind, count in kinds.most_common()]
         items.insert(0, Item("Analyses", ", ".join(counts)))
     return replace(section, items=tuple(items))
+
+
+def _recall_rejections(section: Section, rejections: tuple[str, ...]) -> Section:
+    """Begin a section with the owner's earlier rejections, so that a resumed run does not look like a new one."""
+    if not rejections:
+        return section
+    return replace(section, items=(Item("Rejected before", points=rejections, tone="open"), *section.items))
 
 
 def _summarize_data(facts: RunFacts) -> Iterator[Item]:

@@ -154,6 +154,15 @@ class MemberTable:
         )
         return [(name, kind, expires) for name, kind, expires in rows]
 
+    def cancel_invitation(self, name: str, expires: float, now: float) -> None:
+        """Revoke the unused invitation of ``name`` that has this expiry time."""
+        self._db.write(
+            "UPDATE invitations SET revoked = ? WHERE name = ? AND expires = ? AND used = '' AND revoked IS NULL",
+            now,
+            name,
+            expires,
+        )
+
     def issued_for(self, serial: int, fingerprint: str, now: float) -> bytes | None:
         """Return the certificate already issued for this invitation and request, or None if the invitation is unused.
 
