@@ -210,9 +210,11 @@ def test_resumed_request_recalls_its_rejection(members, open_tab):
 
     members.ask("ada", api.ResumeRun(run), api.Submitted)
     members.await_request(run)
-    page.reload()
     expect(page.locator(".overview")).to_contain_text(re.compile("Rejected before.*owner.*No ethics vote yet"))
     assert "You rejected" not in page.inner_text("body")
+
+    page.reload()
+    assert "Rejected before" in page.inner_text("body") and "You rejected" not in page.inner_text("body")
 
 
 # Forms that are sent twice, or from an old tab.
@@ -242,6 +244,18 @@ def test_double_click_approves_once(members, open_tab, monkeypatch):
     expect(page.get_by_text("You approved the run")).to_contain_text(run)
     assert methods.count("POST") == 2
     assert count_records(members, "node-0", "approved", run=run) == 1
+
+
+def test_second_half_of_a_double_click_approves_no_other_run(members, open_tab):
+    run = members.submit()
+    page = open_tab("node-0", "/requests")
+    page.get_by_role("button", name="Approve").hover()
+    page.mouse.down(click_count=2)
+    page.mouse.up(click_count=2)
+
+    press(page, "Reject")
+    expect(page.get_by_text("You rejected the run")).to_be_visible()
+    assert count_records(members, "node-0", "approved", run=run) == 0
 
 
 def test_reject_in_an_old_tab_says_that_the_run_is_approved(members, open_tab):

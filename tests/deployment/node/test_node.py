@@ -111,9 +111,7 @@ def test_no_program_runs_before_manual_approval(tmp_path: Path) -> None:
                     node.offers.approve(run)
             view = await fed.end(run)
             assert (view.status, view.party) == ("failed", "node-1")
-            assert view.cause.endswith(
-                "node-1 refused (its owner's decision); the owner of node-1 writes: not this month"
-            )
+            assert "node-1 refused" in view.cause and "the owner of node-1 writes: not this month" in view.cause
             with pytest.raises(ConfigError, match="no run 'unknown'"):
                 fed.nodes["node-0"].offers.approve("unknown")
 

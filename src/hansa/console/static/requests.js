@@ -38,9 +38,16 @@
     else note.replaceChildren("This request has changed. ", makeLink("Review it again", "/requests"))
   }
 
+  function retractNotice() {  // "You approved the run" must not stand above a request that came later
+    const notice = document.querySelector(".outcome")
+    if (!document.getElementById("pending").children.length) notice?.remove()
+    else if (notice) notice.style.visibility = "hidden"
+  }
+
   function appendNew(list, page) {
     for (const fresh of [...page.getElementById(list).children]) {
       if (document.getElementById(fresh.id)) continue
+      retractNotice()
       document.getElementById(list).append(fresh)
       showNews(makeLink("A new request has arrived", `#${fresh.id}`))
     }
@@ -82,6 +89,11 @@
       setTimeout(refresh, PERIOD_MS)
     }
   }
+
+  // If the node answers quickly, the second half of a double click lands on the next page, and on another run's button.
+  addEventListener("click", event => {
+    if (event.detail > 1 && event.target.closest("button")) event.preventDefault()
+  })
 
   showCount(Number(badge.textContent))
   setTimeout(refresh, PERIOD_MS)
