@@ -134,7 +134,6 @@ def require_submitter_alone(members, open_tab, run):
 # An owner's reason.
 
 
-@pytest.mark.essential
 def test_reason_for_a_rejection_reaches_the_submitter_alone(members, open_tab):
     run = members.submit()
     page = open_tab("node-0", "/requests")

@@ -112,6 +112,10 @@ def test_no_program_runs_before_manual_approval(tmp_path: Path) -> None:
             view = await fed.end(run)
             assert (view.status, view.party) == ("failed", "node-1")
             assert "node-1 refused" in view.cause and "the owner of node-1 writes: not this month" in view.cause
+
+            await fed.until(lambda: fed.nodes["node-0"].runs.state(run) == "ended", "node-0 learns of the end")
+            logs = {name: (tmp_path / name / "audit.log").read_text() for name in ("hub", "node-0", "node-1")}
+            assert [name for name, log in logs.items() if "not this month" in log] == ["node-1"]
             with pytest.raises(ConfigError, match="no run 'unknown'"):
                 fed.nodes["node-0"].offers.approve("unknown")
 

@@ -347,7 +347,7 @@ def sign_with_ssh(text: str, key: Path) -> str:
 
 def reject(
     run: Run,
-    reason: Annotated[str, typer.Option(metavar="TEXT", help="The reason shown to the run's submitter.")] = "",
+    reason: Annotated[str, typer.Option(metavar="TEXT", help="The reason, shown only to the run's submitter.")] = "",
     home: Home = None,
     json: Json = False,
 ) -> None:

@@ -82,7 +82,7 @@ def release(
 def withhold(
     run: Run,
     *,
-    reason: Annotated[str, typer.Option(metavar="TEXT", help="The reason shown to the run's submitter.")] = "",
+    reason: Annotated[str, typer.Option(metavar="TEXT", help="The reason, shown only to the run's submitter.")] = "",
     home: Home = None,
     json: Json = False,
 ) -> None:
