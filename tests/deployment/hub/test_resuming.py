@@ -13,7 +13,7 @@ from hansa.deployment.wire.reasons import PartiesFixed, TooFewToResume
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.party_state import PartyState
 from hansa.horizontal.engine.round import RoundState
-from tests.deployment.federation import PLAN, Federation, drive, federation
+from tests.deployment.federation import MEAN, PLAN, Federation, drive, federation
 
 pytestmark = pytest.mark.slow
 FIRST = ("node-0", "node-1", "node-2")
@@ -37,7 +37,8 @@ def make_plan(name: str, settings: str) -> str:
 def test_revoked_node_is_dropped(tmp_path: Path, name: str, settings: str) -> None:
     async def scenario() -> None:
         async with federation(tmp_path) as fed:
-            run = await stop_and_revoke(fed, make_plan(name, settings))
+            aggregation = MEAN if name == "fedavg" else ""  # a secure sum of three sites cannot go on with two
+            run = await stop_and_revoke(fed, make_plan(name, settings) + aggregation)
             await fed.caller.ask(api.ResumeRun(run), api.Submitted)
             view = await fed.end(run)
             assert view.status == "completed", view.cause

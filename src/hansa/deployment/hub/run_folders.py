@@ -114,7 +114,7 @@ class RunFolders:
 
         # The files are written on a thread. The database is read only on the event loop.
         rounds = self._stream_events(record.run, reader, asyncio.get_running_loop())
-        view = self._hub.runs.view(record)
+        view = self._hub.runs.view(record, (reader.kind, reader.name))
         attempts = self._hub.runs.run_events.attempts.of(record.run)
         traffic = self._hub.runs.table.traffic(record.run)
         accepted = (seat for seat in self._hub.runs.table.seats(record.run) if seat.answer == "accepted")
