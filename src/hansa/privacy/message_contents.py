@@ -86,7 +86,7 @@ class MessageContents:
 
     def _complete(self, contents: Sequence[str]) -> tuple[str, ...]:
         """Replace the two contents that depend on the plan's other parts by what they are in this plan."""
-        completed = []
+        completed: list[str] = []
         for content in contents:
             if content == UPDATES:
                 completed += self._describe_updates()
