@@ -68,7 +68,7 @@ def serialize_layout(layout: Layout) -> dict[str, Any]:
 def digest_weights(params: Params) -> str:
     """Return the SHA-256 of a model's layout and values. A site can check it, although it never gets the model's file."""
     digest = sha256(json.dumps(serialize_layout(params.layout), sort_keys=True).encode())
-    digest.update(params.flat.tobytes())
+    digest.update(params.flat.ravel().view("u1").data)
     return digest.hexdigest()
 
 

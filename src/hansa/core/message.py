@@ -35,13 +35,14 @@ from __future__ import annotations
 import math
 import struct
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, ClassVar, Final, Literal, TypeAlias, overload
 
 import msgspec
 import numpy as np
 
+from hansa.core.lazy_vectors import iterate_stored
 from hansa.core.params import Layout, Params
 from hansa.core.tensor import BFLOAT16, Tensor, dtype_of
 from hansa.errors import MalformedMessage, MessageError, OversizedMessage, UnknownMessage
@@ -135,6 +136,24 @@ def parts(message: Message) -> list[bytes | memoryview]:
     Raises:
         MalformedMessage: as :func:`encode` does.
     """
+    head, tensors, _ = _encode_head(message)
+    if not tensors:
+        return [head]
+    return list(_iterate_chunks(head, tensors))
+
+
+def stream_parts(message: Message) -> tuple[int, Iterable[bytes | memoryview]]:
+    """Return the length of a message's frame, and its :func:`parts`. A streamed tensor is computed while they are read.
+
+    Raises:
+        MalformedMessage: as :func:`encode` does.
+    """
+    head, tensors, section_length = _encode_head(message)
+    return len(head) + section_length, _iterate_chunks(head, tensors) if tensors else [head]
+
+
+def _encode_head(message: Message) -> tuple[bytes, list[Tensor], int]:
+    """Return a frame up to its tensor section, the tensors of that section, and its length."""
     tag = _encode_tag(type(message))
     tensors: list[Tensor] = []
     section_length = 0
@@ -160,18 +179,23 @@ def parts(message: Message) -> list[bytes | memoryview]:
         raise OversizedMessage(f"{type(message).__name__}: a body of {len(body)} bytes; at most {MAX_BODY} can be sent")
 
     head = _HEADER.pack(_MAGIC, _VERSION, len(tag), 0, len(body), section_length) + tag + body
-    chunks: list[bytes | memoryview] = [head + bytes(_align(len(head)) - len(head))]
+    return head + bytes(_align(len(head)) - len(head)), tensors, section_length
+
+
+def _iterate_chunks(head: bytes, tensors: Iterable[Tensor]) -> Iterator[bytes | memoryview]:
+    """Yield the head of a frame, and then the bytes of each tensor with their padding."""
+    yield head
 
     for tensor in tensors:
-        array = tensor.stored
-        if not array.size:
-            continue
-        chunks.append(array.data.cast("B"))
-        padding = _align(array.nbytes) - array.nbytes
-        if padding:
-            chunks.append(bytes(padding))
+        nbytes = 0
+        for array in iterate_stored(tensor):
+            if array.size:
+                nbytes += array.nbytes
+                yield array.data.cast("B")
 
-    return chunks
+        padding = _align(nbytes) - nbytes
+        if padding:
+            yield bytes(padding)
 
 
 @overload

@@ -10,7 +10,7 @@ section 2 (quantization with stochastic rounding, and the bit width of a sum).
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, final
 
@@ -73,12 +73,17 @@ class FixedPoint:
     def encode_blocks(self, blocks: Iterable[Array], size: int, seed: bytes) -> Array:
         """Return :meth:`encode` of ``size`` values that arrive :data:`BLOCK` at a time."""
         codes = np.empty(size, self.signed_dtype)
-        buffers = np.empty((2, min(size, BLOCK)))
-        random_words = iterate_words(seed, min(size, BLOCK))
-        for start, block, words in zip(range(0, size, BLOCK), blocks, random_words, strict=False):
-            codes[start : start + BLOCK] = self.round_block(block, words[: block.size], buffers, clamp=True)
+        for start, rounded in zip(range(0, size, BLOCK), self.round_blocks(blocks, size, seed), strict=False):
+            codes[start : start + BLOCK] = rounded
 
         return codes.view(self.dtype)
+
+    def round_blocks(self, blocks: Iterable[Array], size: int, seed: bytes) -> Iterator[Array]:
+        """Yield the signed codes of :meth:`encode_blocks` block by block, as float64 in one reused buffer."""
+        buffers = np.empty((2, min(size, BLOCK)))
+        random_words = iterate_words(seed, min(size, BLOCK))
+        for block, words in zip(blocks, random_words, strict=False):
+            yield self.round_block(block, words[: block.size], buffers, clamp=True)
 
     def round_block(self, values: Array, words: Array, buffers: Array, *, clamp: bool = False) -> Array:
         """Return floor(x * s + u) as float64, in one of the ``buffers``.

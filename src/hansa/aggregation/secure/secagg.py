@@ -106,12 +106,14 @@ from hansa.aggregation.secure.secure_sum_base import (
 )
 from hansa.aggregation.secure.session import (
     MASKS_REMAIN,
+    Encoder,
     SessionServer,
     add_masked,
     contribute_in_session,
     find_session_members,
 )
 from hansa.aggregation.secure.side_values import get_summed_layout
+from hansa.aggregation.secure.streamed_input import can_stream
 from hansa.config.schema import ASIDE
 from hansa.core.capabilities import ClientWeights, Requirements, StageFacts, WeightHandling
 from hansa.core.message import Message, encode
@@ -132,6 +134,7 @@ from hansa.crypto.secagg.pairwise_masks import (
     Secrets,
     deal_shares,
     decrypt_shares,
+    derive_mask_seeds,
     mask,
     mask_pairwise,
     reveal_shares,
@@ -366,7 +369,10 @@ class SecureSum(SecureSumBase[S]):
         if members is not None and not _has_noise(value):
             rounding = me.secret(ROUNDING_LABEL, occasion.round)
             layout = get_summed_layout(occasion)
-            encoder = partial(self._encode_input, value, len(members), occasion.scalars, rounding, layout)
+            encoder: Encoder = partial(self._encode_input, value, len(members), occasion.scalars, rounding, layout)
+            if can_stream(me, value):
+                encoder = partial(self.stream_numbers, value, len(members), occasion.scalars, rounding, layout)
+
             size = value.values.size if isinstance(value, Integers) else None
             await contribute_in_session(me, answers, occasion, members, encoder, size=size)
             return
@@ -514,6 +520,11 @@ class SecureSum(SecureSumBase[S]):
         add_masks: _AddMasks | None = mask_pairwise if NO_RECOVERY in context.told else mask
         if get_secure_sum_emulation(me) is not None:
             add_masks = None
+
+        if add_masks is mask and can_stream(me, value):
+            streamed = await me.compute(self.stream_numbers, value, len(graph.names), context.scalars, rounding, layout)
+            seeds = derive_mask_seeds(graph, me.name, secrets, dealers)
+            return Masked(context.round, *streamed.mask(seeds))
 
         vector, words = await me.compute(
             self._mask_input, graph, me.name, secrets, dealers, value, context.scalars, rounding, layout, add_masks

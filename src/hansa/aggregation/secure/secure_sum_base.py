@@ -45,7 +45,8 @@ from hansa.aggregation.secure.side_values import (
     get_summed_layout,
     locate_statistics,
 )
-from hansa.aggregation.secure.update_encoding import decode_sums, encode_update
+from hansa.aggregation.secure.streamed_input import StreamedInput
+from hansa.aggregation.secure.update_encoding import decode_sums, encode_update, stream_update
 from hansa.core.capabilities import Requirements, StageFacts, WeightHandling
 from hansa.core.extra_tensors import WithExtras
 from hansa.core.message import Message
@@ -66,7 +67,7 @@ from hansa.core.protocol import (
 from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
-from hansa.core.update import Bounded, Discretized, Mean
+from hansa.core.update import Bounded, Discretized, Mean, Update
 from hansa.crypto.primitives.key_agreement import check_public_key
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_corrupt, count_honest, min_summands
 from hansa.errors import ConfigError, IdentityError, MessageError, NonFinite, QuorumNotReached, RunError, SealError
@@ -458,17 +459,43 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
             words = np.array([1, encode_weight(1.0, parties)], "<u8")
             return EncodedInput(words, value.codes.array.astype(np.int32).view(np.uint32))
 
-        update = value.update
-        n_statistics = 0 if layout is None else layout.size - layout.trained
-        weight = 1.0 if self.weight_cap is None else min(update.weight / self.weight_cap, 1.0)
-        encoding = FixedPoint(self.code_bits, parties)
-        codes = encode_update(
-            update.delta, weight / value.bound, n_statistics, encoding, value.rounding_seed or rounding
-        )
+        codes = self._encode_codes(encode_update, value, parties, rounding, layout)
+        return EncodedInput(self._encode_words(value.update, parties, scalars, rounding, layout), codes)
 
+    def stream_numbers(
+        self, value: Bounded, parties: int, scalars: Sequence[str], rounding: bytes, layout: Layout | None
+    ) -> StreamedInput:
+        """Return the result of :meth:`numbers` with codes that are computed only when they are read."""
+        iterate_codes = self._encode_codes(stream_update, value, parties, rounding, layout)
+        words = self._encode_words(value.update, parties, scalars, rounding, layout)
+        return StreamedInput(words, value.update.delta.shape[0], FixedPoint(self.code_bits, parties), iterate_codes)
+
+    def _encode_codes(
+        self,
+        encode: Callable[[Tensor, float, int, FixedPoint, bytes], C],
+        value: Bounded,
+        parties: int,
+        rounding: bytes,
+        layout: Layout | None,
+    ) -> C:
+        """Return the codes of a client's weighted update, in the form that ``encode`` gives them."""
+        n_statistics = 0 if layout is None else layout.size - layout.trained
+        factor = self._normalize_weight(value.update) / value.bound
+        encoding = FixedPoint(self.code_bits, parties)
+        return encode(value.update.delta, factor, n_statistics, encoding, value.rounding_seed or rounding)
+
+    def _encode_words(
+        self, update: Update, parties: int, scalars: Sequence[str], rounding: bytes, layout: Layout | None
+    ) -> Array:
+        """Return a client's count, weight and side values."""
+        weight = self._normalize_weight(update)
         side_words = encode_side_values(update, weight * self.side_scale, scalars, layout, parties, rounding)
         header = np.array([1, encode_weight(weight, parties)], np.int64).astype("<u8")
-        return EncodedInput(np.concatenate([header, side_words]), codes)
+        return np.concatenate([header, side_words])
+
+    def _normalize_weight(self, update: Update) -> float:
+        """Return a client's weight w_i, which is at most 1."""
+        return 1.0 if self.weight_cap is None else min(update.weight / self.weight_cap, 1.0)
 
     def mean(self, steps: ServerRound, sums: Iterable[tuple[EncodedInput, int]], count: int) -> Mean[S]:
         """Decode the sums of one or more groups into their overall mean, and note in ``steps`` if it is too coarse.

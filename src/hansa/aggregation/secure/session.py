@@ -52,6 +52,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     check_roster,
     validate_masked,
 )
+from hansa.aggregation.secure.streamed_input import StreamedInput
 from hansa.core.message import encode
 from hansa.core.party import Party, broadcast, get_secure_sum_emulation
 from hansa.core.party.interface import Brief
@@ -79,8 +80,8 @@ _MAX_BRIEF_MASK_WORDS: Final = 1 << 19
 _RENEWAL_END: Final = 0.8
 _MASKED_INPUT_END: Final = 1.0
 
-Encoder: TypeAlias = Callable[[], tuple[EncodedInput, int]]
-"""Returns a new copy of a client's encoded input, the same each time, and the bit width of its codes."""
+Encoder: TypeAlias = Callable[[], tuple[EncodedInput, int] | StreamedInput]
+"""Returns a new copy of a client's encoded input and the bit width of its codes, or else a stream; the same each time."""
 
 
 @final
@@ -215,8 +216,12 @@ def _mask_if_possible(
 
 def _mask(session: _Session, binding: bytes, encoder: Encoder) -> tuple[Tensor, bytes]:
     """Return y_u: the packed codes and the metadata words."""
-    (words, codes), bits = encoder()
+    encoded = encoder()
     seeds = [(subkey(key, binding.hex()), subtracts) for key, subtracts in session.pair_keys]
+    if isinstance(encoded, StreamedInput):
+        return encoded.mask(seeds)
+
+    (words, codes), bits = encoded
     add_keystreams([words, codes], seeds)
     return Tensor(pack_in_place(codes, bits)), words.tobytes()
 

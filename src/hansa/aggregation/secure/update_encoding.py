@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import numpy as np
@@ -25,22 +25,42 @@ def encode_update(delta: Tensor, factor: float, statistics: int, encoding: Fixed
     Raises:
         NonFinite: ``factor`` or an element is NaN or infinite.
     """
+    return encoding.encode_blocks(_scale_blocks(delta, factor, statistics), delta.shape[0], seed)
+
+
+def stream_update(
+    delta: Tensor, factor: float, statistics: int, encoding: FixedPoint, seed: bytes
+) -> Callable[[], Iterator[Array]]:
+    """Return a function that yields the codes of :func:`encode_update` block by block, in new arrays.
+
+    Raises:
+        NonFinite: ``factor`` or an element is NaN or infinite.
+    """
+    # The error must come now, and not while the message is being sent.
+    for _ in _scale_blocks(delta, factor, statistics):
+        pass
+
+    def iterate_codes() -> Iterator[Array]:
+        for rounded in encoding.round_blocks(_scale_blocks(delta, factor, statistics), delta.shape[0], seed):
+            yield rounded.astype(encoding.signed_dtype).view(encoding.dtype)
+
+    return iterate_codes
+
+
+def _scale_blocks(delta: Tensor, factor: float, statistics: int) -> Iterator[Array]:
+    """Yield the values that :func:`encode_update` encodes, block by block in one reused buffer."""
     size = delta.shape[0]
     dtype = np.float32 if is_half(delta.dtype) else np.result_type(delta.dtype, 1.0)
     buffer = np.empty(min(size, BLOCK), dtype)
     first_statistic = size - statistics
 
-    def scale_blocks() -> Iterator[Array]:
-        for start in range(0, size, BLOCK):
-            block = read_slice(delta, start, buffer[: size - start])
-            if not (all_finite(block) and np.isfinite(factor)):
-                remedy = "lower the learning rate or check the data"
-                raise NonFinite("the update contains NaN or infinity", remedy=remedy)
-            block[max(first_statistic - start, 0) :] = 0
-            block *= factor
-            yield block
-
-    return encoding.encode_blocks(scale_blocks(), size, seed)
+    for start in range(0, size, BLOCK):
+        block = read_slice(delta, start, buffer[: size - start])
+        if not (all_finite(block) and np.isfinite(factor)):
+            raise NonFinite("the update contains NaN or infinity", remedy="lower the learning rate or check the data")
+        block[max(first_statistic - start, 0) :] = 0
+        block *= factor
+        yield block
 
 
 def sum_encoded_updates(

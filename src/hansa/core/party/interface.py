@@ -103,6 +103,11 @@ class Party(ABC):
         return 0
 
     @property
+    def spools_messages(self) -> bool:
+        """Whether :meth:`send` writes a large message to a file, so that a streamed tensor in it is never held in memory."""
+        return False
+
+    @property
     def keeps_session_keys(self) -> bool:
         """Whether secure sums may keep their keys in :attr:`cache`. All contributors of an attempt must agree on this."""
         return False

@@ -74,6 +74,10 @@ class NestedParty(Party):
         return self._outer.max_message_bytes
 
     @property
+    def spools_messages(self) -> bool:
+        return self._outer.spools_messages
+
+    @property
     def keeps_session_keys(self) -> bool:
         return self._outer.keeps_session_keys
 

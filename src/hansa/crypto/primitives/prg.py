@@ -94,16 +94,33 @@ def add_keystream(arrays: Sequence[Array], key: bytes, *, subtract: bool = False
 
 def add_keystreams(arrays: Sequence[Array], keys: Iterable[tuple[bytes, bool]]) -> None:
     """Apply :func:`add_keystream` for each (key, subtract), in a single pass over the arrays."""
-    streams = [(_aes_ctr(key), np.subtract if subtract else np.add) for key, subtract in keys]
-    buffer = bytearray(min(_CHUNK, sum(array.nbytes for array in arrays)) + _SLACK)
+    masks = Masks(keys, min(_CHUNK, sum(array.nbytes for array in arrays)))
     for array in arrays:
+        masks.add_to(array)
+
+
+@final
+class Masks:
+    """The keystreams of :func:`add_keystreams`, for arrays that are produced one after another.
+
+    Args:
+        keys: each key, and whether its keystream is subtracted.
+        max_bytes: the size of the buffer. It may be smaller than by default only if no array is larger.
+    """
+
+    def __init__(self, keys: Iterable[tuple[bytes, bool]], max_bytes: int = _CHUNK) -> None:
+        self._streams = [(_aes_ctr(key), np.subtract if subtract else np.add) for key, subtract in keys]
+        self._buffer = bytearray(max_bytes + _SLACK)
+
+    def add_to(self, array: Array) -> None:
+        """Mask an array in place with the next bytes of each keystream."""
         step = _CHUNK // array.itemsize
         for start in range(0, array.size, step):
             chunk = array[start : start + step]
             zeros = _ZEROS[: chunk.nbytes]
-            mask = np.frombuffer(buffer, array.dtype, chunk.size)
-            for stream, operation in streams:
-                stream.update_into(zeros, buffer)
+            mask = np.frombuffer(self._buffer, array.dtype, chunk.size)
+            for stream, operation in self._streams:
+                stream.update_into(zeros, self._buffer)
                 operation(chunk, mask, out=chunk)
 
 

@@ -240,9 +240,15 @@ def decrypt_shares(
 
 def mask(group: MaskingGroup, me: str, secrets: Secrets, dealers: Iterable[str], arrays: Sequence[Array]) -> None:
     """Add the self mask, and the pairwise masks with ``dealers``, to unsigned integer arrays in place."""
-    self_mask = (secrets.self_seed, False)  # a seed, and whether its mask is subtracted
-    pairwise_masks = _derive_pairwise_seeds(group, secrets.masking, me, dealers)
-    add_keystreams(arrays, [self_mask, *pairwise_masks])
+    add_keystreams(arrays, derive_mask_seeds(group, me, secrets, dealers))
+
+
+def derive_mask_seeds(
+    group: MaskingGroup, me: str, secrets: Secrets, dealers: Iterable[str]
+) -> list[tuple[bytes, bool]]:
+    """Return the seed of each mask that :func:`mask` applies, and whether that mask is subtracted."""
+    self_mask = (secrets.self_seed, False)
+    return [self_mask, *_derive_pairwise_seeds(group, secrets.masking, me, dealers)]
 
 
 def mask_pairwise(

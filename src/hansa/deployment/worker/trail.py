@@ -7,20 +7,24 @@ which is several times faster than a hash.
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
 
-from hansa.core.message import Message, parts
+from hansa.core.message import Message, stream_parts
 
 MAX_HASHED_BYTES: Final = 1 << 16
 """The largest frame that is hashed instead of checksummed."""
 _DIGEST_BYTES: Final = 16
 
 
-def digest_message(message: Message, frame: bytes | None = None) -> bytes:
-    """Return the digest of a message. Passing its ``frame`` saves encoding it again."""
-    pieces = parts(message) if frame is None else [frame]
-    size = sum(map(len, pieces))
+def digest_message(message: Message) -> bytes:
+    """Return the digest of a message."""
+    return digest_frame(*stream_parts(message))
+
+
+def digest_frame(size: int, pieces: Iterable[bytes | memoryview]) -> bytes:
+    """Return the digest of a message from the consecutive pieces of its frame, which has ``size`` bytes."""
     if size > MAX_HASHED_BYTES:
         checksum = 0
         for piece in pieces:
