@@ -10,8 +10,9 @@ python -m bench.federation node FOLDER NUMBER DATA SPARES [PORTS...]
     FOLDER/ingress.pem.
 python -m bench.federation console FOLDER ADDRESS
     Serve the operator's console, and print a login link.
-python -m bench.federation light FOLDER ADDRESS HOMES FIRST COUNT
-    Run COUNT nodes in one process, each with its own identity, stream and home under HOMES.
+python -m bench.federation light FOLDER ADDRESS HOMES FIRST COUNT DATA
+    Run COUNT nodes in one process, each with its own identity, stream and home under HOMES. DATA is their source, with
+    {number} for a node's number; if it is empty, they share dummy rows.
 """
 
 from __future__ import annotations
@@ -196,12 +197,15 @@ class Federation:
         for process in started:
             await process.read_json()
 
-    async def start_light_nodes(self, count: int, processes: int, homes: Path) -> None:
-        """Start ``count`` nodes in a few processes, with homes under ``homes``, and wait until all are connected."""
+    async def start_light_nodes(self, count: int, processes: int, homes: Path, data: str = "") -> None:
+        """Start ``count`` nodes in a few processes, with homes under ``homes``, and wait until all are connected.
+
+        ``data`` is their source, with ``{number}`` for a node's number; eight dummy rows if empty.
+        """
         per_process = -(-count // processes)
         common_args = (str(self.folder), self.address, str(homes))
         started = [
-            Process(self.folder, "light", *common_args, str(first), str(min(per_process, count - first)))
+            Process(self.folder, "light", *common_args, str(first), str(min(per_process, count - first)), data)
             for first in range(0, count, per_process)
         ]
         self.processes += started
@@ -373,24 +377,41 @@ async def _run_node(folder: Path, number: int, source: str, spares: int, ports: 
         await running
 
 
-async def _run_light_nodes(folder: Path, address: str, homes: Path, first: int, count: int) -> None:
+async def _run_light_nodes(folder: Path, address: str, homes: Path, first: int, count: int, data: str) -> None:
+    from hansa.deployment.worker.data.loading import load_serialized  # a real hub or node leaves this to its workers
+
     credentials = Credentials.load(folder / "hub" / "operator", time.time())
     async with hub_client.calling(replace(credentials, addresses=(address,))) as operator:
         for number in range(first, first + count):
             await _enrol(homes, number, operator)
 
-    settings = NodeSettings(data={DATA: Binding(f"npz:{folder / 'few.npz'}", test=0.0)}, policy=_ALLOW_ALL)
+    dummy = Binding(f"npz:{folder / 'few.npz'}", test=0.0)
+    load = load_serialized if data else _dummy_shard
     nodes = []
     running = []
     for number in range(first, first + count):
-        node = Node(homes / f"node-{number}", settings, InlineWorkers(_dummy_shard), Log("node"), Metrics())
+        binding = Binding(data.format(number=number)) if data else dummy
+        settings = NodeSettings(data={DATA: binding}, policy=_ALLOW_ALL)
+        node = Node(homes / f"node-{number}", settings, InlineWorkers(load), Log("node"), Metrics())
         await node.start()
         nodes.append(node)
         running.append(asyncio.ensure_future(node.run()))
         await node.connected.wait()
 
+    if data:  # about real rows, a node may ask its owner even under automatic approval
+        running.append(asyncio.ensure_future(_approve_runs(nodes)))
+
     _print_json(connected=len(nodes))
     await asyncio.gather(*running)
+
+
+async def _approve_runs(nodes: Sequence[Node]) -> None:
+    """Approve whatever the nodes ask. An owner's socket would time out while the shared event loop reviews their data."""
+    while True:
+        await asyncio.sleep(1)
+        for node in nodes:
+            for offer in node.offers.pending():
+                node.offers.approve(offer.run)
 
 
 def _run_console(folder: Path, address: str) -> None:
@@ -431,7 +452,7 @@ def main(arguments: list[str]) -> None:
 
     programs = {
         "node": lambda: _run_node(Path(folder), int(rest[0]), rest[1], int(rest[2]), rest[3:]),
-        "light": lambda: _run_light_nodes(Path(folder), rest[0], Path(rest[1]), int(rest[2]), int(rest[3])),
+        "light": lambda: _run_light_nodes(Path(folder), rest[0], Path(rest[1]), int(rest[2]), int(rest[3]), rest[4]),
     }
     with write_logs(level="warning"):
         asyncio.run(programs[kind]())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -119,14 +119,27 @@ class PeakMemory:
 
 
 class PeakTreeMemory(PeakMemory):
-    """Samples only the anonymous memory, including that of all descendants. A page that forks share counts once."""
+    """Samples only the anonymous memory, including that of all descendants. A page that forks share counts once.
+
+    ``is_excluded`` selects the processes that do not count.
+    """
+
+    def __init__(
+        self,
+        pids: Iterable[int],
+        *,
+        interval: float = _SAMPLE_INTERVAL,
+        is_excluded: Callable[[int], bool] = lambda _: False,
+    ) -> None:
+        super().__init__(pids, interval=interval)
+        self._is_excluded = is_excluded
 
     def _sample(self) -> None:
         while not self._stop.wait(self._interval):
             with contextlib.suppress(OSError):  # a process has just exited
                 pids = [descendant for pid in self._pids for descendant in list_process_tree(pid)]
-                usage = {pid: read_memory(pid)[0] for pid in pids}
+                usage = {pid: read_memory(pid)[0] for pid in pids if not self._is_excluded(pid)}
 
                 # Reading the shares walks the page tables, so it waits until their upper bound exceeds the peak.
                 if sum(usage.values()) > self.anonymous:
-                    self.anonymous = max(self.anonymous, sum(read_memory_share(pid) for pid in pids if usage[pid]))
+                    self.anonymous = max(self.anonymous, sum(read_memory_share(pid) for pid in usage if usage[pid]))

@@ -1,87 +1,107 @@
-"""deployment/secure_memory: the copies of a 500 MB model that a hub and a node hold in a round of ``clip | secure_sum``.
+"""deployment/secure_memory and secure_disk: what a large model takes at a hub and a node under the default secure sum.
 
-A hub and three nodes run one round of FedAvg over the loopback, with the no-op learner, whose update is clipped. A figure
-is the peak anonymous memory (``RssAnon``) of a machine's owner process and worker, sampled every 10 ms, minus that of
-the same run with a model of 1 kB. A node's figure includes the learner's update, which is one copy. Spool files are
-memory-mapped and not counted, because the kernel can evict their pages without swapping.
+The job is that of :mod:`bench.peers.deployed`, whose sites train with a script. Memory is the peak anonymous memory of
+all of a machine's processes, including their interpreters and libraries, but without the script. Spool files are
+memory-mapped and not counted, because the kernel can evict their pages without swapping. Disk is the peak size of all
+files in the hub's home.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
+from typing import Final
 
-from bench.federation import DATA, Federation, federation
-from bench.figure import Figure, Figures, Size, Unavailable
-from bench.memory import children, read_memory, require_proc
-from hansa.deployment.transport import hub_client
-from hansa.deployment.wire import api
+from bench.figure import Figure, Figures, Size
+from bench.memory import PeakTreeMemory
+from bench.peers.deployed.hansa_runtime import start_machines
+from bench.peers.deployed.job import Job, time_job
+from bench.peers.deployed.services import Services, open_services
 
-NODES = 3
-PARAMETERS = 125_000_000
-FEW_PARAMETERS = 250
-_MB = 1e6
-_SAMPLE_SECONDS = 0.01
-_PLAN = """
-name = "bench"
-seed = 1
-protocol = {{ name = "fedavg", rounds = 1, cohort = {nodes}, evaluation = {{ every = 0, parties = 0 }} }}
-learner = {{ name = "resting", parameters = {parameters} }}
-aggregation = [{{ name = "clip", clip_norm = 0.01 }}, {{ name = "secure_sum" }}]
-"""
+_MB: Final = 1e6
+_MODEL: Final = "model size"
+_SAMPLE_SECONDS: Final = 0.02
+_SCRIPT_FOLDER: Final = b"/exchange/"
+"""A part of a script's command line, and of no other process's."""
 
 
-def measure(size: Size, parameters: int = PARAMETERS) -> Figures:
-    """Measure the hub, and the node with the highest peak."""
-    require_proc()
-    parameters = size.of(parameters, 5_000_000)  # a smaller model would vanish in the noise of the baseline
+def measure(size: Size) -> Figures:
+    """Measure the memory of the hub and of one of three nodes, with a model of 400 MB."""
+    job = _make_job(sites=3, side=size.of(10_000, 1100))
+    with (
+        _prepare(job) as (services, run_job),
+        PeakTreeMemory([services.get_pid("hub")]) as hub,
+        PeakTreeMemory([services.get_pid("site-0")], is_excluded=_is_script) as node,
+    ):
+        run_job()
 
-    async def run() -> list[float]:
-        with tempfile.TemporaryDirectory(prefix="hansa-bench-", ignore_cleanup_errors=True) as folder:
-            async with federation(Path(folder)) as deployed:
-                await deployed.start_nodes(NODES)
-                small, large = [await _sample_round(deployed, count) for count in (FEW_PARAMETERS, parameters)]
-        return [(peak - base) / _MB for base, peak in zip(small, large, strict=True)]
-
-    hub, *nodes = asyncio.run(run())
     name = "deployment/secure_memory"
-    model = 4 * parameters / _MB
-    return [Figure(name, hub, "MB", "model size", model), Figure(f"{name}/node", max(nodes), "MB", "model size", model)]
+    model = _count_model_bytes(job) / _MB
+    return [
+        Figure(name, hub.anonymous / _MB, "MB", _MODEL, model),
+        Figure(f"{name}/node", node.anonymous / _MB, "MB", _MODEL, model),
+    ]
 
 
-async def _sample_round(deployed: Federation, parameters: int) -> list[int]:
-    """Run one round, and return the peak anonymous memory of each machine in bytes, the hub's first.
+def measure_disk(size: Size) -> Figures:
+    """Measure the hub's disk for each of ten sites with a model of 25 MB, and its growth from three sites to ten."""
+    side = size.of(2500, 500)
+    few = _make_job(sites=3, side=side)
+    many = _make_job(sites=size.of(10, 4), side=side)
+    few_bytes = _measure_hub_disk(few)
+    many_bytes = _measure_hub_disk(many)
 
-    Raises:
-        Unavailable: the run failed.
-    """
-    plan = _PLAN.format(nodes=NODES, parameters=parameters)
-    peaks = [0] * len(deployed.processes)
-
-    async def sample() -> None:
-        while True:
-            peaks[:] = map(
-                max, peaks, (_read_machine_memory(process.pid) for process in deployed.processes), strict=True
-            )
-            await asyncio.sleep(_SAMPLE_SECONDS)
-
-    async with hub_client.calling(deployed.credentials) as operator, asyncio.TaskGroup() as tasks:
-        sampling = tasks.create_task(sample())
-        run = (await operator.ask(api.Submit(plan, data=DATA, seconds=60.0), api.Submitted)).run
-        async for _ in operator.events(run):
-            pass
-        sampling.cancel()
-        (view,) = [view for view in (await operator.ask(api.ListRuns(), api.RunList)).runs if view.run == run]
-
-    if view.status != "completed":
-        raise Unavailable(f"the run {view.status}: {view.cause}")
-    return peaks
+    name = "deployment/secure_disk"
+    model = _count_model_bytes(many) / _MB
+    further_site_bytes = (many_bytes - few_bytes) / (many.sites - few.sites)
+    return [
+        Figure(name, many_bytes / many.sites / _MB, "MB", _MODEL, model),
+        Figure(f"{name}/further", further_site_bytes / _MB, "MB", _MODEL, model),
+    ]
 
 
-def _read_machine_memory(owner: int) -> int:
-    """Return the anonymous memory of an owner process and its largest child: the worker, as the others are spares."""
-    with contextlib.suppress(OSError):  # a thread may exit while its children are listed
-        return read_memory(owner)[0] + max((read_memory(child)[0] for child in children(owner)), default=0)
-    return 0
+def _make_job(sites: int, side: int) -> Job:
+    # The first round also agrees on the keys, and only the second recycles the spool's files.
+    return Job(sites, features=side, outputs=side, rounds=2)
+
+
+def _count_model_bytes(job: Job) -> int:
+    return 4 * job.features * job.outputs
+
+
+@contextlib.contextmanager
+def _prepare(job: Job) -> Iterator[tuple[Services, Callable[[], object]]]:
+    """Start a hub and its nodes. Yield them with a function that runs the job, and compares its model with a plain loop's."""
+    expected = job.compute_final_model()
+    with open_services({}) as services:
+        submit = start_machines(services, job.sites, is_secure=True)
+        yield services, partial(time_job, "hansa", submit, job, expected)
+
+
+def _is_script(pid: int) -> bool:
+    return _SCRIPT_FOLDER in Path(f"/proc/{pid}/cmdline").read_bytes()
+
+
+def _measure_hub_disk(job: Job) -> int:
+    """Run a job, and return the peak size of the files in the hub's home."""
+    sizes = []
+    has_ended = threading.Event()
+
+    def sample(home: Path) -> None:
+        while not has_ended.wait(_SAMPLE_SECONDS):
+            with contextlib.suppress(FileNotFoundError):  # a file has just been renamed or removed
+                sizes.append(sum(file.stat().st_size for file in home.rglob("*")))
+
+    with _prepare(job) as (services, run_job):
+        sampling = threading.Thread(target=sample, args=(services.folder / "hub",))
+        sampling.start()
+        try:
+            run_job()
+        finally:
+            has_ended.set()
+            sampling.join()
+
+    return max(sizes)

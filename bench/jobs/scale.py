@@ -1,12 +1,16 @@
-"""jobs/rows and jobs/sites: how a job grows. It is the plan of ``hansa init`` with three exact trees, on new nodes.
+"""jobs/rows, jobs/sites and jobs/hub: how a job grows.
 
+The first two run the plan of ``hansa init`` with three exact trees, on new nodes.
 Time is the CPU time of the hub, the nodes and their workers from submission to model, so it includes reading and reviewing
 the files. Memory is the peak anonymous memory of one node with all its workers, including their interpreters and libraries.
 All sites read the same file, which spares the disk; each parses and caches it by itself.
+
+jobs/hub measures only the hub, in the unedited plan. Its nodes share ten processes, since 60 real ones need over 10 GB.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +20,8 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import csv
 
+import hansa as hs
+from bench.federation import DATA, federation
 from bench.figure import Disagreement, Figure, Size
 from bench.jobs.nodes import HANSA, start_nodes, train_on_nodes
 from bench.memory import PeakTreeMemory, list_process_tree, read_cpu_time
@@ -25,6 +31,8 @@ _COLUMNS: Final = 30
 _TREES: Final = 3
 _ROWS_PER_BLOCK: Final = 100_000
 _SAMPLE_ROWS: Final = 2000
+_LIGHT_PROCESSES: Final = 10
+_TIMEOUT: Final = 3600.0
 _MAX_LOSS: Final = math.log(2) - 0.01
 """The classes are balanced, so a model that has learned nothing has the loss log 2."""
 
@@ -32,6 +40,11 @@ _MAX_LOSS: Final = math.log(2) - 0.01
 class _Cost(NamedTuple):
     seconds: float
     node_bytes: int
+
+
+class _HubCost(NamedTuple):
+    seconds: float
+    rounds: int
 
 
 def measure_rows(size: Size) -> Iterator[Figure]:
@@ -57,6 +70,40 @@ def measure_sites(size: Size) -> Iterator[Figure]:
     yield Figure("jobs/sites/memory", many.node_bytes / 1e6, "MB", "3 sites", few.node_bytes / 1e6)
 
 
+def measure_hub(size: Size) -> Iterator[Figure]:
+    """Measure the hub's CPU time for the default job at 60 sites against 6, with 1,000 rows each."""
+    rows = size.of(1000, 300)
+    few = asyncio.run(_run_on_light_nodes(size.of(6, 3), rows))
+    many = asyncio.run(_run_on_light_nodes(size.of(60, 4), rows))
+    yield Figure("jobs/hub", many.seconds, "s", "6 sites", few.seconds)
+
+    # The job stops early, so the two may differ in their number of rounds.
+    yield Figure("jobs/hub/round", many.seconds / many.rounds, "s", "6 sites", few.seconds / few.rounds)
+
+
+async def _run_on_light_nodes(sites: int, rows: int) -> _HubCost:
+    with open_services({}) as services:
+        folder = services.folder
+        for number in range(sites):
+            write_table(folder / f"site-{number}.csv", rows, seed=number)
+        plan_file = _init_plan(services)
+
+        async with federation(folder) as deployed:
+            await deployed.start_light_nodes(sites, _LIGHT_PROCESSES, folder, data=f"csv:{folder}/site-{{number}}.csv")
+            before = _read_machine_time(deployed.hub.pid)
+            operator = await asyncio.to_thread(hs.connect, folder / "hub")
+            job = await asyncio.to_thread(operator.submit, plan_file, DATA, join_timeout=_TIMEOUT)
+            status = await asyncio.to_thread(job.wait, timeout=_TIMEOUT, progress=False)
+            seconds = _read_machine_time(deployed.hub.pid) - before
+
+            if status != "completed":
+                raise Disagreement(f"the run {status}: {job.view.cause}")
+            result = await asyncio.to_thread(job.fetch)
+
+    _require_learned(result.metrics["party_loss"])
+    return _HubCost(seconds, rounds=result.history[-1].round)
+
+
 def _run_job(sites: int, rows: int) -> _Cost:
     with open_services({}) as services:
         table = services.folder / "table"
@@ -76,14 +123,22 @@ def _run_job(sites: int, rows: int) -> _Cost:
             _, loss = train_on_nodes(services, plan_file)
         seconds = sum(map(_read_machine_time, machines)) - before
 
-    if not loss < _MAX_LOSS:
-        raise Disagreement(f"the model has learned nothing: its test loss is {loss:.3f}")
+    _require_learned(loss)
     return _Cost(seconds, memory.anonymous)
 
 
-def _write_plan(services: Services) -> Path:
+def _require_learned(loss: float) -> None:
+    if not loss < _MAX_LOSS:
+        raise Disagreement(f"the model has learned nothing: its test loss is {loss:.3f}")
+
+
+def _init_plan(services: Services) -> Path:
     services.run("init", *HANSA, "init", "--data", "site-*.csv", "--target", "ill")
-    file = services.folder / "plan.toml"
+    return services.folder / "plan.toml"
+
+
+def _write_plan(services: Services) -> Path:
+    file = _init_plan(services)
     plan = file.read_text(encoding="utf-8")
     settings = f"[protocol]\nrounds = {_TREES}\npropose_trees = false\n"
     file.write_text(plan.replace("[protocol]\n", settings), encoding="utf-8")
@@ -97,10 +152,10 @@ def _read_machine_time(pid: int) -> float:
         return _read_machine_time(pid)
 
 
-def write_table(path: Path, rows: int) -> None:
+def write_table(path: Path, rows: int, seed: int = 0) -> None:
     """Write 16 measurements with one to four decimals, four of them with gaps, 10 counts, 3 categories and a target."""
     block_rows = min(rows, _ROWS_PER_BLOCK)
-    block = pa.table(_draw_rows(np.random.default_rng(0), block_rows))
+    block = pa.table(_draw_rows(np.random.default_rng(seed), block_rows))
     csv.write_csv(block, path, csv.WriteOptions(quoting_style="none"))
 
     # Formatting is as slow as parsing, so a longer table repeats these rows.

@@ -49,7 +49,7 @@ def test_trees_are_unavailable_without_their_table(monkeypatch, tmp_path):
 
 # A benchmark gates no release, so only one suite of this folder is fixed.
 @pytest.mark.grid(keep=["jobs/sites-2"])
-@pytest.mark.parametrize(("suite", "count"), [("jobs/sites", 2), ("jobs/secureboost/rows", 5)])
+@pytest.mark.parametrize(("suite", "count"), [("jobs/sites", 2), ("jobs/hub", 2), ("jobs/secureboost/rows", 5)])
 def test_default_job_gives_labelled_figures(suite, count):
     figures = list(SUITES[suite](Size(quick=True)))
     assert len(figures) == count

@@ -34,7 +34,7 @@ protocols = ["fedavg"]
 learners = ["script"]
 allowed_models = ["sha256:*"]
 min_parties = {sites}
-allow_open_sums = true
+allow_open_sums = {allow_open_sums}
 approval = "automatic"
 
 [bundles]
@@ -57,34 +57,46 @@ name = "script"
 program = "client.py"
 args = ["{folder}"]
 nvflare = true
-
+"""
+_OPEN_SUM: Final = """
 [[aggregation]]
 name = "mean"
 """
 
 
 @contextmanager
-def start(sites: int) -> Iterator[Submit]:
-    """Start a hub, and a node for each site whose owner has approved the job's code."""
+def start(sites: int, *, is_secure: bool = False) -> Iterator[Submit]:
+    """Run :func:`start_machines` in a new folder."""
     with open_services({}) as services:
-        # The app's other files are Flower's, whose requirements each node would check although the job does not use them.
-        code = services.folder / "code"
-        code.mkdir()
-        for file in ("client.py", "training.py"):
-            shutil.copy(APP / file, code)
-        node_settings = _NODE_SETTINGS.format(sites=sites, digest=collect_bundle(code).digest)
+        yield start_machines(services, sites, is_secure=is_secure)
 
-        start_daemon(services, "hub", "hub", "--federation", "bench", "--listen", "127.0.0.1:0")
-        operator = client.credentials_at(services.folder / "hub")
 
-        for site in range(sites):
-            name = f"site-{site}"
-            invitation = client.ask(operator, api.Invite(name), api.Invited)
-            client.join(services.folder / name, invitation.token)
-            (services.folder / name / "node.toml").write_text(node_settings, encoding="utf-8")
-            start_daemon(services, name, "node")
+def start_machines(services: Services, sites: int, *, is_secure: bool) -> Submit:
+    """Start ``hub``, and the nodes ``site-0`` and so on, whose owners have approved the job's code.
 
-        yield partial(_submit, hs.connect(services.folder / "hub"), code)
+    With ``is_secure``, the plan names no aggregation, and so gets the default secure sum. Otherwise the hub sees each update.
+    """
+    # The app's other files are Flower's, whose requirements each node would check although the job does not use them.
+    code = services.folder / "code"
+    code.mkdir()
+    for file in ("client.py", "training.py"):
+        shutil.copy(APP / file, code)
+    node_settings = _NODE_SETTINGS.format(
+        sites=sites, digest=collect_bundle(code).digest, allow_open_sums="false" if is_secure else "true"
+    )
+
+    start_daemon(services, "hub", "hub", "--federation", "bench", "--listen", "127.0.0.1:0")
+    operator = client.credentials_at(services.folder / "hub")
+
+    for site in range(sites):
+        name = f"site-{site}"
+        invitation = client.ask(operator, api.Invite(name), api.Invited)
+        client.join(services.folder / name, invitation.token)
+        (services.folder / name / "node.toml").write_text(node_settings, encoding="utf-8")
+        start_daemon(services, name, "node")
+
+    plan = _PLAN if is_secure else _PLAN + _OPEN_SUM
+    return partial(_submit, hs.connect(services.folder / "hub"), code, plan)
 
 
 def start_daemon(services: Services, name: str, *arguments: str) -> None:
@@ -94,9 +106,9 @@ def start_daemon(services: Services, name: str, *arguments: str) -> None:
     services.wait_until(name, ready_file.exists)
 
 
-def _submit(federation: Federation, code: Path, job: Job, folder: Path) -> float:
+def _submit(federation: Federation, code: Path, plan: str, job: Job, folder: Path) -> float:
     plan_file = folder / "plan.toml"
-    plan_file.write_text(_PLAN.format(job=job, folder=folder), encoding="utf-8")
+    plan_file.write_text(plan.format(job=job, folder=folder), encoding="utf-8")
     model_file = folder / "initial.safetensors"
     save_file({_TENSOR: np.load(folder / "initial.npy")}, model_file)
 

@@ -20,6 +20,7 @@ from bench.peers.deployed.job import Job, time_job
 _SITES: Final = 4
 _WARM_UP: Final = Job(_SITES, features=64, outputs=10, rounds=2)
 _RUNTIMES: Final = {"hansa": hansa_runtime, "flower": flower_runtime, "nvflare": nvflare_runtime}
+_SECURE: Final = "hansa with a secure sum"
 _PEERS: Final = {"flower": flower_runtime.FLOWER, "nvflare": nvflare_runtime.NVFLARE}
 _SETTLE_SECONDS: Final = 10.0
 """The pause after the warm-up. A few seconds after its first job, a Hansa node imports that job's modules for later ones."""
@@ -32,28 +33,32 @@ def measure_small(size: Size) -> Figures:
 
 
 def measure_large(peer: str, size: Size) -> Figures:
-    """Compare three rounds of a model of 100 MB with one peer."""
+    """Compare three rounds of a model of 100 MB with one peer; with NVFlare, the faster one, also under a secure sum."""
     side = size.of(5000, 500)
     job = Job(_SITES, features=side, outputs=side, rounds=size.of(3, 2))
-    return _compare_in_namespace("peers/deployed/large", job, [peer])
+    return _compare_in_namespace("peers/deployed/large", job, [peer], adds_secure_sum=peer == "nvflare")
 
 
-def _compare_in_namespace(suite: str, job: Job, peers: list[str]) -> Figures:
+def _compare_in_namespace(suite: str, job: Job, peers: list[str], *, adds_secure_sum: bool = False) -> Figures:
     for name in peers:
         ensure_environment(_PEERS[name])  # the namespace reaches no package index
-    return measure_in_namespace(partial(_compare, suite, job, peers))
+    return measure_in_namespace(partial(_compare, suite, job, peers, adds_secure_sum))
 
 
-def _compare(suite: str, job: Job, peers: list[str]) -> Figures:
-    """Return Hansa's two times against those of each peer.
+def _compare(suite: str, job: Job, peers: list[str], adds_secure_sum: bool) -> Figures:
+    """Return Hansa's times against those of each peer. The peers never protect the updates.
 
     Raises:
         Disagreement: the runtimes do not all reach the model of a plain loop.
     """
     expected = job.compute_final_model()
+    starters = {name: _RUNTIMES[name].start for name in ("hansa", *peers)}
+    if adds_secure_sum:
+        starters[_SECURE] = partial(hansa_runtime.start, is_secure=True)
+
     timings = {}
-    for name in ("hansa", *peers):
-        with _RUNTIMES[name].start(job.sites) as submit:
+    for name, start in starters.items():
+        with start(job.sites) as submit:
             time_job(name, submit, _WARM_UP, _WARM_UP.compute_final_model())
             time.sleep(_SETTLE_SECONDS)
             timings[name] = time_job(name, submit, job, expected)
@@ -65,4 +70,6 @@ def _compare(suite: str, job: Job, peers: list[str]) -> Figures:
         theirs = timings[name]
         figures.append(Figure(f"{suite}/{name}", ours.total, "s", reference, theirs.total))
         figures.append(Figure(f"{suite}/{name}/round", ours.round, "s", reference, theirs.round))
+        if adds_secure_sum:
+            figures.append(Figure(f"{suite}/{name}/secure_round", timings[_SECURE].round, "s", reference, theirs.round))
     return figures
