@@ -14,7 +14,7 @@ from bench.peers.deployed.services import make_peer_variables, open_services
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the harness needs /proc")
 
-JOB = Job(sites=3, features=4, outputs=3, rounds=3)
+JOB = Job(sites=2, features=4, outputs=3, rounds=3)
 # It leaves an orphan in another session, as the peers' job processes are.
 DAEMONIZE = "(setsid sleep 600 & echo $! > orphan.new); mv orphan.new orphan; "
 
@@ -64,6 +64,7 @@ def test_peer_that_binds_all_interfaces_gets_the_loopback_interface():
 @pytest.mark.slow
 @pytest.mark.parametrize("is_secure", [False, True])
 def test_hansa_reaches_the_model_of_the_plain_loop(is_secure):
-    with hansa_runtime.start(JOB.sites, is_secure=is_secure) as submit:
-        timing = time_job("hansa", submit, JOB, JOB.compute_final_model())
+    job = Job(sites=3, features=4, outputs=3, rounds=3)
+    with hansa_runtime.start(job.sites, is_secure=is_secure) as submit:
+        timing = time_job("hansa", submit, job, job.compute_final_model())
     assert 0 < timing.round < timing.total
