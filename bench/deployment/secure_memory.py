@@ -48,7 +48,7 @@ def measure(size: Size) -> Figures:
 
 def measure_disk(size: Size) -> Figures:
     """Measure the hub's disk for each of ten sites with a model of 25 MB, and its growth from three sites to ten."""
-    side = size.of(2500, 500)
+    side = size.of(2500, 1500)  # the files of a smaller model could come and go between two samples
     few = _make_job(sites=3, side=side)
     many = _make_job(sites=size.of(10, 4), side=side)
     few_bytes = _measure_hub_disk(few)
