@@ -62,7 +62,9 @@ def test_peer_that_binds_all_interfaces_gets_the_loopback_interface():
 
 
 @pytest.mark.slow
-def test_hansa_reaches_the_model_of_the_plain_loop():
-    with hansa_runtime.start(JOB.sites) as submit:
-        timing = time_job("hansa", submit, JOB, JOB.compute_final_model())
+@pytest.mark.parametrize("is_secure", [False, True])
+def test_hansa_reaches_the_model_of_the_plain_loop(is_secure):
+    job = Job(sites=3, features=4, outputs=3, rounds=3)
+    with hansa_runtime.start(job.sites, is_secure=is_secure) as submit:
+        timing = time_job("hansa", submit, job, job.compute_final_model())
     assert 0 < timing.round < timing.total
