@@ -86,6 +86,7 @@ SOURCE_BOUNDARIES = {
     "data/readers/inference_rows.py",
     "data/sources.py",
     "deployment/machine/granting.py",
+    "reporting/summary.py",
     "simulation/joint_prediction.py",
     "starter/chat_plan.py",
     "starter/data_table.py",

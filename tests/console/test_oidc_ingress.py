@@ -20,12 +20,12 @@ from hansa.console.actions import Action
 from hansa.console.app import ROUTES
 from hansa.deployment.audit_log.reader import records
 from tests.cli.federation.processes import PLAN, Federation, Process
-from tests.console import test_oidc_flows as flows
+from tests.console import single_sign_on
 from tests.deployment.faults.process_cluster import free_port
 from tests.generated.protocols.cluster import PATIENCE
 from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 
-pytestmark = [*flows.pytestmark, pytest.mark.skipif(NGINX is None, reason="needs nginx")]
+pytestmark = [*single_sign_on.MARKS, pytest.mark.skipif(NGINX is None, reason="needs nginx")]
 
 SERVER = """
 server {{
@@ -43,7 +43,7 @@ SEND_FORM = """async ([path, fields]) => {
 
 
 def start_hub(federation, issuer, url, port):
-    flows.write_settings(
+    single_sign_on.write_settings(
         federation.home("hub") / "hub.toml",
         issuer,
         {"listen": "127.0.0.1:0", "metrics_listen": f"127.0.0.1:{port}", "console": url},
@@ -58,7 +58,7 @@ def start_hub(federation, issuer, url, port):
 
 def start_node(federation, issuer, url, port, pem):
     policy = {key: ["*"] for key in ("protocols", "learners", "data", "aggregators")}
-    flows.write_settings(
+    single_sign_on.write_settings(
         federation.home("lund") / "node.toml",
         issuer,
         {"data": {"digits": {"source": "sklearn:iris"}}, "policy": policy | {"submitters": ["ada"], "min_parties": 1}},
@@ -88,7 +88,7 @@ def deployment(tmp_path_factory):
 
     with contextlib.ExitStack() as stack:
         stack.callback(lambda: [process.end() for process in federation.running.values()])
-        stack.enter_context(flows.run_provider(provider_port, {"hub": hub, "node": node}))
+        stack.enter_context(single_sign_on.run_provider(provider_port, {"hub": hub, "node": node}))
         stack.enter_context(run_nginx(folder, public_hub_port, servers))
         start_hub(federation, issuer, hub, hub_port)
         start_node(federation, issuer, node, node_port, pem)
@@ -98,7 +98,7 @@ def deployment(tmp_path_factory):
         browser = chromium.launch(executable_path=CHROMIUM, args=CHROMIUM_ARGUMENTS)
         stack.callback(browser.close)
         trusting = SimpleNamespace(new_page=partial(browser.new_page, ignore_https_errors=True))
-        yield flows.Deployment(federation, trusting, issuer, hub, node)
+        yield single_sign_on.Deployment(federation, trusting, issuer, hub, node)
 
 
 def list_tabs(page):

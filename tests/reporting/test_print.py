@@ -204,11 +204,11 @@ def test_networked_run_in_every_state(print_report, tmp_path, kind):
         for printout in print_report(run):
             printout.require_first("node-0", "node-1", "iris", "Result")
             if state in ("withdrawn", "refused"):
-                printout.require_first("Nothing: the run never started")
+                printout.require_first("The run never started", "version and format")
                 assert squeeze(worst) not in squeeze(printout.pages[0])
             else:
                 printout.require_first(worst)
-                assert ("Nothing so far" in printout.pages[0]) == (state in ("waiting", "queued"))
+                assert ("has not started yet" in printout.pages[0]) == (state in ("waiting", "queued"))
                 assert ("ended early" in printout.pages[0]) == (state in ("stopped", "failed"))
 
             # A sum of three sites must not be described as one of two.

@@ -156,8 +156,14 @@ class HubRuns:
         return client.find_run(self._credentials(), name)
 
     def _may_have_results(self, view: RunView) -> bool:
-        """Return whether a run has ended, no owner holds its result back, and this user may download models."""
-        return self._may_download_models and view.status in TERMINAL and not describe_holds(view.holds)
+        """Return whether a run has ended, and this user may download its results.
+
+        While an owner holds a result back, only the nodes that must release it may have it.
+        """
+        identity = self._credentials().identity
+        is_holder = identity.kind == "node" and any(hold.node == identity.name for hold in view.holds)
+        is_accessible = is_holder or not describe_holds(view.holds)
+        return self._may_download_models and view.status in TERMINAL and is_accessible
 
     @contextmanager
     def _fetch(self, run: str, *, with_results: bool, exports: bool) -> Iterator[Path]:

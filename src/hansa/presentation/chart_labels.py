@@ -32,7 +32,8 @@ def wrap_label(label: str, width: float) -> list[str]:
 
     lines = [""]
     for word in _WORD.findall(label):
-        for piece in [word] if measure_label(word) <= width else word:
+        pieces = [word] if measure_label(word) <= width else list(word)
+        for piece in pieces:
             if measure_label(lines[-1] + piece) > width:
                 lines.append("")
             lines[-1] += piece

@@ -59,7 +59,7 @@ class MessageContents:
     has_score_totals: bool
 
     def of(self, kind: type[Message], receiver: Role, senders: Sequence[str]) -> tuple[str, ...]:
-        """Return what a message class carries from some roles to another; nothing if only its ``discloses`` says that."""
+        """Return what a message class carries from some roles to another; empty if it declares only ``discloses``."""
         summands = [summand for sender in senders for summand in receiver.list_summands(sender)]
         if get_declared(kind, "summand_form"):
             return self._complete(summands)
@@ -71,7 +71,7 @@ class MessageContents:
         if not declared:
             return ()
 
-        # What a site adds to a secure sum, it leaves out of its other messages.
+        # Values that go into a secure sum are omitted from the site's other messages.
         masked = summands if self.plan.aggregation.is_secure else []
         readable = [content for content in declared if content not in masked]
         if TEST_METRICS in declared and TEST_METRICS in masked and self._sends_metrics:

@@ -13,6 +13,7 @@ from hansa.artifacts.saved_run import SavedRun, read_tail
 from hansa.config.extras import require, tracker_needs
 from hansa.core.patterns.progress import decode_progress
 from hansa.deployment import client
+from hansa.deployment.hub.owner_reasons import strip_reasons
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.outputs import fetching
 from hansa.deployment.outputs.download import to_folder_name
@@ -139,7 +140,8 @@ class TrackerFeed:
         state = self._fetch_state()
         self._begin(state)
         status = ENDINGS.get(view.status, "interrupted")
-        self._finish(RunEnd(status, view.cause, state.number("seconds") or 0.0, state.traffic, remedy=view.remedy))
+        cause = strip_reasons(view)  # a tracker is often shared with other people
+        self._finish(RunEnd(status, cause, state.number("seconds") or 0.0, state.traffic, remedy=view.remedy))
 
     def leave(self) -> None:
         """Close the trackers, if they are still open, while the run continues."""

@@ -15,6 +15,7 @@ from markupsafe import Markup
 
 from hansa.artifacts import metric_series, result_table
 from hansa.artifacts.saved_run import SavedRun
+from hansa.config.source_strings import Source
 from hansa.core.plurals import format_count
 from hansa.core.privacy.threat_model import THE_SERVER
 from hansa.errors import join_names
@@ -28,6 +29,10 @@ _MAX_LIST_CHARS: Final = 240
 """The room for a list of names, which is about three printed lines."""
 _CLASS_NAME: Final = re.compile(r"^\w+: (?=[A-Z])")
 """The name with which a statement's description of a component may begin."""
+_BEFORE_START: Final = (
+    "A site that accepted it told the hub only its data's version and format, the names that its owner shares, and any"
+    " constant features or noised survey."
+)
 _NOT_RECORDED: Final = (
     "the run has no record of what the parties could infer, so assume that whoever gets a message can read"
     " individual people's records"
@@ -49,13 +54,13 @@ def render_summary(run: SavedRun) -> Markup:
         return render(
             "report/summary.html",
             rows=rows,
-            lead="Nothing: the run never started.",
+            lead=f"The run never started. {_BEFORE_START}",
             leaks=[],
             protection="",
             is_strong=False,
         )
 
-    # An analysis's report goes to co-authors.
+    # An analysis's report goes to co-authors, who may not know the settings' names.
     reword: Callable[[str], str] = PlainWords(facts.get_min_rows(run)).replace_settings if is_analysis else str
     return render(
         "report/summary.html",
@@ -188,7 +193,11 @@ def _list_sources(run: SavedRun) -> dict[str, str]:
     sites = get_table(get_table(facts.read_settings(run), "data"), "sites")
     sources = {party: str(get_table(sites, party).get("path") or "") for party in sites}
     for source, parties in facts.list_datasets(run).items():
-        sources |= {party: source.partition("?")[0] for party in parties or ([] if sources else [""])}
+        without_options = Source.parse(source).rewrite_query("")
+        if parties:
+            sources |= dict.fromkeys(parties, without_options)
+        elif not sources:  # a pattern's files, which are listed by site, say more than the pattern
+            sources[""] = without_options
     return sources
 
 
@@ -215,7 +224,7 @@ def _introduce_leaks(run: SavedRun) -> str:
         caveat = "" if run.statement is None else run.statement.caveat
         return f"{caveat} The parties were only simulated. With real ones, this would hold:".strip()
     if facts.has_started(run) is False:
-        return "Nothing so far. If the run starts, this will hold:"
+        return f"The run has not started yet. {_BEFORE_START} If it starts, this will hold:"
     if facts.has_started(run) is None:
         return "If the run has started, this holds:"
     if status in facts.ENDED and status != "completed":

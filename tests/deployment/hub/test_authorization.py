@@ -284,7 +284,8 @@ def test_missing_and_forbidden_raise_the_same_message(kind: str) -> None:
         ("forget", "run", "this run does not exist, or observer 'olga' may not delete it"),
         ("watch", "run", "this run does not exist, or observer 'olga' may not watch it"),
         ("fetch", "metrics", "this run does not exist, or observer 'olga' may not fetch its metrics"),
-        ("revoke", "invitation", "this invitation does not exist, or observer 'olga' may not revoke it"),
+        ("revoke", "invitation", "observer 'olga' may not cancel invitations"),
+        ("see", "invitation", "this invitation does not exist, or observer 'olga' may not see it"),
     ],
 )
 def test_denial_message_names_the_action(verb: str, thing: str, sentence: str) -> None:

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from hansa.deployment.guard.policy import Policy
+from hansa.deployment.hub.owner_reasons import strip_reasons
 from hansa.deployment.identity import SealingKeys
 from hansa.deployment.identity.csr import make_request, read_request
 from hansa.deployment.identity.keys import make_tls_key
@@ -112,6 +113,7 @@ def test_no_program_runs_before_manual_approval(tmp_path: Path) -> None:
             view = await fed.end(run)
             assert (view.status, view.party) == ("failed", "node-1")
             assert "node-1 refused" in view.cause and "the owner of node-1 writes: not this month" in view.cause
+            assert strip_reasons(view) == fed.hub.runs.table.get(run).cause
 
             await fed.until(lambda: fed.nodes["node-0"].runs.state(run) == "ended", "node-0 learns of the end")
             logs = {name: (tmp_path / name / "audit.log").read_text() for name in ("hub", "node-0", "node-1")}

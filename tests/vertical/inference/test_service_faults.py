@@ -98,7 +98,7 @@ async def serve(folder, model="regression", *, cohort=None, **settings):
         assert view.status == "completed", view.cause
 
         plan = hs.Plan(PredictionService(days=7, **settings), inputs={"model": "run:model"}, cohort=cohort or {})
-        service.run = await service.submit(plan)
+        service.run = await service.submit(replace(plan, name="model-service"))
         await fed.until(lambda: service.run in fed.nodes[GUEST].active)
         service.first = await service.ask()
         assert not service.first.problem and not service.first.warning
@@ -206,6 +206,19 @@ def test_a_host_scores_a_person_on_few_exports_whatever_restarts(tmp_path, model
                 limit = f"reached max_scores_per_id within 30 days at the host '{HOST}'"
                 assert answer.problem == f"1 of 2 ids has {limit}: 'C1'"
                 await service.restart(HOST)
+
+    drive(scenario())
+
+
+def test_a_name_means_the_service_while_its_model_is_trained_again(tmp_path):
+    async def scenario():
+        async with serve(tmp_path) as service:
+            training = hs.Plan(hs.vertical.SplitLearning(epochs=10_000), name="model", preparation={"missing": "auto"})
+            run = await service.submit(training)
+            await service.fed.until(lambda: run in service.fed.nodes[GUEST].active)
+
+            service.run = "model"
+            await check_recovery(service, HOST)
 
     drive(scenario())
 

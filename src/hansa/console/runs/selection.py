@@ -155,7 +155,7 @@ def _join_headings(text: str, rows: Sequence[RunRow]) -> str:
     """Return the text with each metric's heading that starts a condition, such as ``best test accuracy``, as one name."""
     metrics = {metric for row in rows for metric in row.final if _NAME.fullmatch(metric)}
     for metric in sorted(metrics, key=len, reverse=True):
-        heading = "[ _]".join(map(re.escape, metric.split("_")))
+        heading = re.escape(metric).replace("_", "[ _]")
         for words, name in ((f"best[ .]{heading}", f"best.{metric}"), (heading, metric)):
             text = re.sub(rf"(?<!\S){words}(?=\s*[<>=!])", name, text, flags=re.IGNORECASE)
     return text

@@ -37,7 +37,8 @@ async function refresh() {
   if (!document.hidden) {
     const url = new URL(location.href)
     for (const run of selected) url.searchParams.append("selected", run)
-    const answer = await fetch(url).catch(() => null)
+    // With this header, the request does not postpone the session's idle timeout.
+    const answer = await fetch(url, { headers: { "hansa-poll": "1" } }).catch(() => null)
     if (answer?.redirected) location.reload()  // the session has ended
     const fresh = answer?.ok && new DOMParser().parseFromString(await answer.text(), "text/html").getElementById("runs")
     if (fresh) {

@@ -2,7 +2,9 @@
 // Reloads the page of a run that this node has not accepted when its text changes, as after the owner's approval.
 
 setInterval(async () => {
-  const answer = !document.hidden && await fetch(location.href).catch(() => null)
+  // With this header, the request does not postpone the session's idle timeout.
+  const options = { headers: { "hansa-poll": "1" } }
+  const answer = !document.hidden && await fetch(location.href, options).catch(() => null)
   if (!answer?.ok) return
   const fresh = new DOMParser().parseFromString(await answer.text(), "text/html")
   if (fresh.querySelector("main").textContent !== document.querySelector("main").textContent) location.reload()

@@ -369,7 +369,8 @@ class ActiveRuns:
     def _find_renewed_service(self, offer: Offer) -> dict[str, tuple[str, str]]:
         """Return, as an input, the latest other service with a period that has served the same model from the same data.
 
-        A renewal goes on from the export that this one accepted last. Otherwise it would accept one that is held.
+        Without a baseline, a renewal would accept an export that the earlier service holds. It therefore inherits the one
+        that this service accepted last.
         """
         parties = [party for party, host in offer.hosts.items() if host == self._name]
 

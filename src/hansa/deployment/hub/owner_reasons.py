@@ -1,7 +1,7 @@
 """Who may read the reason for which a node's owner rejects a run or withholds its result.
 
-The owner writes it for the run's submitter, and may name a study or an agreement that is no business of other sites. A
-signed log cannot be corrected either. The hub therefore stores the reason only in a :class:`Rejected` code, in a
+The owner writes it for the run's submitter, and may name a study or an agreement that is no business of other sites. Once
+in a signed log, it could never be removed. The hub therefore stores the reason only in a :class:`Rejected` code, in a
 :class:`Hold` and in an event of its own, and builds every cause, notice and log record without it. :meth:`Runs.view`
 omits it unless it is asked for the submitter, or for the node that wrote it.
 """
@@ -43,11 +43,24 @@ def restrict_hold_reasons(holds: tuple[Hold, ...], submitter: Member, reader: Me
     return tuple(hold if _may_read(reader, submitter, hold.node) else replace(hold, reason="") for hold in holds)
 
 
+def strip_reasons(view: RunView) -> str:
+    """Return a run's cause without the owners' reasons that it quotes, for a place that others read too."""
+    cause = view.cause
+    for participant in view.participants:
+        if isinstance(participant.code, Rejected):
+            cause = cause.replace(_format_quotation(participant, participant.code.reason), "")
+    return cause
+
+
+def _format_quotation(participant: Participant, reason: str) -> str:
+    return f"; {events.ReasonGiven(participant.host, reason)}"
+
+
 def _may_read(reader: Member | None, submitter: Member, author: str) -> bool:
     return reader in (submitter, ("node", author))
 
 
 def _quote(cause: str, participant: Participant, reason: str) -> str:
     """Append an owner's reason to a cause, but only once if the owner's node has several parties."""
-    quotation = f"; {events.ReasonGiven(participant.host, reason)}"
+    quotation = _format_quotation(participant, reason)
     return cause if quotation in cause else cause + quotation

@@ -31,6 +31,7 @@ class OwnerRequests:
         active: the active runs.
         supervisor: executes the programs.
         mailbox: stores their large messages.
+        runs: the stored runs, which have the names.
     """
 
     def __init__(
@@ -78,11 +79,13 @@ class OwnerRequests:
             ConfigError: an acceptance matches several services.
         """
         runs = self._find_runs(run) if run or accept else list(self._active)
-        services = [run_id for run_id in runs if PredictionRequest.tag in self._active[run_id].discloses]
+        services = list(filter(self._is_service, runs))
         if accept and len(services) > 1:
             raise ConfigError(f"{len(services)} services on this node match the prefix {run!r}; see: hansa pending")
 
-        reviews = [self._review_export(run, party, accept) for run in services for party in self._list_parties(run)]
+        reviews = [
+            self._review_export(service, party, accept) for service in services for party in self._list_parties(service)
+        ]
         return [export for export in await asyncio.gather(*reviews) if export is not None]
 
     async def _review_export(self, run: str, party: str, accept: bool) -> HeldExport | None:
@@ -125,9 +128,16 @@ class OwnerRequests:
         return [run_id for run_id in self._active if run and run_id.startswith(run)] or self._find_newest_service(run)
 
     def _find_newest_service(self, name: str) -> list[str]:
-        """Return the active run with a name that began last, if any."""
-        named = [run for run in self._active if self._runs.offer(run).name in (name, f"{name}-service")]
-        return named[-1:]
+        """Return, for each submitter, the active service with this name that began last. Two mean that the name is ambiguous."""
+        newest = {}
+        for run in filter(self._is_service, self._active):
+            offer = self._runs.offer(run)
+            if offer.name in (name, f"{name}-service"):
+                newest[offer.submitter] = run
+        return list(newest.values())
+
+    def _is_service(self, run: str) -> bool:
+        return PredictionRequest.tag in self._active[run].discloses
 
     def _on_answer(self, run: str, body: Body) -> None:
         """Resolve a request with a program's reply. Drop the reply if the request is no longer pending."""

@@ -197,7 +197,7 @@ def _merge_value_bins(rows: Array) -> Array:
 
 
 def _select_amount_bins(rows: Array) -> Array:
-    """Return the bins of a column's amounts: its numbers other than zero, and other than a code that most of them are."""
+    """Return the bins of a column's amounts: its numbers except zero and a sentinel, such as -9, that fills most rows."""
     bins = np.arange(_FIRST_VALUE_BIN, len(rows))
 
     # In a column of only a few distinct numbers, a frequent one is an ordinary value and no code.
