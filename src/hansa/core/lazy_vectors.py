@@ -49,7 +49,7 @@ class StreamedVector(LazyVector):
     [1, 2, 3]
 
     Args:
-        size, dtype: those of the whole vector.
+        size, dtype: the vector's total length and element type.
         iterate_blocks: yields its consecutive parts as new arrays, with the same values in every call.
     """
 

@@ -85,7 +85,7 @@ def test_node_never_holds_the_masked_vector_of_a_large_model(has_session, tmp_pa
     model_bytes = run.results["server"].flat.nbytes
     assert model_bytes > 4e6
 
-    # This learner's update is factorized, so reading it takes the model's size. The masked vector would add twice that.
+    # This learner's update is a row of a matrix, so reading it takes the model's size. The masked vector would add twice that.
     assert 0 < max(peaks) < 1.5 * model_bytes
 
 

@@ -1,6 +1,6 @@
 """A client's masked input as a stream, which a node encodes and masks while it writes the message to its spool.
 
-In a sum of 64 bits, the masked vector is twice as large as a float32 model. As a stream it is never in memory, and each
+With 64-bit codes, the masked vector is twice as large as a float32 model. As a stream it is never in memory, and each
 block passes through rounding and masking while it is in the CPU cache. The bytes equal those of the whole vector.
 """
 
@@ -20,7 +20,7 @@ from hansa.core.update import Bounded
 from hansa.crypto.primitives.prg import Masks
 
 MIN_STREAMED_SIZE: Final = 1 << 20
-"""The fewest coordinates of a streamed update. A stream reads the update once more, which only a large one repays."""
+"""The fewest coordinates of a streamed update. The extra pass that checks for NaN is worthwhile only for a large one."""
 
 
 @final
@@ -29,7 +29,7 @@ class StreamedInput:
     """An :class:`~hansa.aggregation.secure.secure_sum_base.EncodedInput` whose codes are computed on demand.
 
     Args:
-        words: the metadata words.
+        words: the uint64 values that are summed beside the update: the count, the weight and the scalars.
         size, encoding: the number of codes, and their fixed-point encoding.
         iterate_codes: yields the codes in new arrays, with the same values in every call.
     """
@@ -40,7 +40,7 @@ class StreamedInput:
     iterate_codes: Callable[[], Iterator[Array]]
 
     def mask(self, seeds: Sequence[tuple[bytes, bool]]) -> tuple[Tensor, bytes]:
-        """Return the packed codes and the words with the masks of these seeds, as ``add_keystreams`` adds them."""
+        """Return the packed codes and the words, masked with one keystream for each (seed, subtract). The codes are lazy."""
         bits = self.encoding.bits
 
         def start_masking() -> tuple[Masks, Array]:
