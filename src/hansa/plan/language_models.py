@@ -42,33 +42,46 @@ def trains_language_model(plan: Plan) -> bool:
     """
     kind = find_model_kind(plan)
     if kind is ModelKind.UNKNOWN:
-        return bool(_find_text_task(plan))
+        has_text_source = bool(_find_text_task(plan))
+        return has_text_source
     return kind is ModelKind.LANGUAGE_MODEL
 
 
 def find_model_kind(plan: Plan) -> ModelKind:
-    """Return the kind of model that a plan trains."""
+    """Return the kind of model that a plan trains.
+
+    Evidence of a language model takes precedence over evidence against one. Without either, the kind is unknown.
+    """
     if not trains_model(plan):
         return ModelKind.OTHER
 
-    # A protocol may give single parties learners of their own.
+    # A LoRA model generates text unless it has classes. The protocol's table is searched too, because a protocol may give
+    # single parties learners of their own.
     tables = plain(plan)
-    adapted_models = _list_lora_tables([tables["learner"], tables["protocol"]])
+    lora_tables = _list_lora_tables([tables["learner"], tables["protocol"]])
     task = _find_text_task(plan)
-    if task == "causal_lm" or not all(map(_is_classifier, adapted_models)):
+    if task == "causal_lm" or not all(map(_is_classifier, lora_tables)):
         return ModelKind.LANGUAGE_MODEL
 
     learner = tables["learner"]
     model = learner.get("model") if isinstance(learner, Mapping) else None  # a user's own object has no table
-    trains_only_head = get_learner_facts(plan.learner).frozen_base is not None
+    is_lora_classifier = _is_lora(model)  # any other LoRA model has been found above
+
+    # With a frozen base, or with texts that the plan embeds beforehand, only a head on fixed features is trained.
+    trains_only_head = get_learner_facts(plan.learner).frozen_base is not None or bool(plan.embeddings)
+
+    # A text source is read lazily, so a learner that needs arrays in memory cannot train on its tokens.
     needs_arrays = get_capabilities(plan.learner).lazy_data == "unsupported"
-    if task in SUPERVISED_TASKS or _is_lora(model) or trains_only_head or needs_arrays or plan.embeddings:
+    if task in SUPERVISED_TASKS or is_lora_classifier or trains_only_head or needs_arrays:
         return ModelKind.OTHER
     return ModelKind.UNKNOWN
 
 
 def _find_text_task(plan: Plan) -> str:
-    """Return the task that the plan's ``text:`` source has at all sites; empty if it has another source."""
+    """Return the task that the plan's ``text:`` source has at all sites.
+
+    It is ``"auto"`` if the source states none that all sites share, and empty if the plan has another kind of source.
+    """
     source = find_stated_source(plan)
     if source is None or source.scheme != "text":
         return ""

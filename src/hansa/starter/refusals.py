@@ -1,7 +1,8 @@
 """Checks of the sites' tables for what a node with the default policy would refuse.
 
-The starter repairs a plan where it can: :mod:`hansa.starter.task` chooses regression for a numeric target with rare values,
-and :mod:`hansa.starter.codes` lists no more levels than a site encodes. The checks here cover the rest.
+The starter drafts a plan from the sites' tables, and repairs it where it can: :mod:`hansa.starter.task` chooses regression for
+a numeric target with rare values, and :mod:`hansa.starter.codes` lists no more levels than a site encodes. The checks here cover
+the rest.
 """
 
 from __future__ import annotations
@@ -28,34 +29,44 @@ from hansa.starter.site_columns import SiteColumn
 def list_needed_classes(target: SiteColumn, inputs: Inputs) -> tuple[str, ...]:
     """Return the classes that a plan without DP must list; none if the nodes will agree on them by themselves.
 
+    If a plan lists no classes, each node reports its own, but withholds the name of any that fewer than ``MIN_PEOPLE`` of its
+    people have. This function rehearses that exchange, which can go wrong in two ways:
+
+    - A site's withheld classes cannot be matched to the other sites', so that it cannot train.
+    - Every site withholds the name of some class, so that the model has a class without a name.
+
+    A list in the plan prevents both, but may only hold the classes that are common enough at all sites together.
+
     Raises:
         DataError: the nodes will not agree, and fewer than two classes are common enough to be listed.
     """
     people = inputs.count_people_by_site(target)
-    vocabularies = {
-        site: make_vocabulary(sort_categories(counts), [name for name in counts if counts[name] >= MIN_PEOPLE])
-        for site, counts in people.items()
-        if counts
-    }
+    vocabularies = {}
+    for site, counts in people.items():
+        if counts:
+            disclosed = [name for name in counts if counts[name] >= MIN_PEOPLE]
+            vocabularies[site] = make_vocabulary(sort_categories(counts), disclosed)
     if not vocabularies:
         return ()
 
-    _, excluded = merge_vocabularies(vocabularies, are_classes=True)
-    unnamed = _list_unnamed(people)
-    if not excluded and not unnamed:
+    _, unmatched_sites = merge_vocabularies(vocabularies, are_classes=True)
+    unnamed_classes = _list_unnamed(people)
+    if not unmatched_sites and not unnamed_classes:
         return ()
 
     classes = list_common_classes(target, inputs)
-    if excluded and not classes:
+    if unmatched_sites and not classes:
         raise DataError(
             f"fewer than two classes of '{target.name}' have {MIN_PEOPLE} people, so the sites would refuse the plan;"
             " choose another target, or add the table of a site that has more cases"
         )
-    if excluded or unnamed <= set(classes):
+    if unmatched_sites or unnamed_classes <= set(classes):
         return classes
 
+    # All sites can train without a list, and a list would have to leave out the rarest classes.
+    n_unnamed = len(unnamed_classes)
     warnings.warn(
-        f"'{target.name}' has {format_count(len(unnamed), 'class', 'classes')} with fewer than {MIN_PEOPLE} people at"
+        f"'{target.name}' has {format_count(n_unnamed, 'class', 'classes')} with fewer than {MIN_PEOPLE} people at"
         " every site, which nodes will not name; list all classes as its categories under [codebook], or merge the rare"
         ' ones under [variables]. If the values are amounts, set task = "regression" instead',
         stacklevel=2,

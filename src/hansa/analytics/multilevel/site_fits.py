@@ -1,6 +1,13 @@
 """The first stage of a meta-analysis: each site's own fit, without the covariates that it lacks.
 
 Every site first fits the plan's model. Only one whose fit fails is asked which covariates it lacks, and then fits again.
+
+Each of these steps is a *part* of a compound query (:mod:`hansa.analytics.compound.query`): a query of its own, to which all
+parties answer, but in which only one site's rows are selected. A site has up to three parts, named after its label:
+
+    site=north                  the fit of the plan's model
+    covariates of site=north    the *survey*, which flags each covariate that is missing or constant there
+    second fit of site=north    the fit without the flagged covariates
 """
 
 from __future__ import annotations
@@ -88,7 +95,8 @@ class SiteFits:
             raise MessageRefused("the server asks for a model without any of the plan's terms")
 
         def find_rows(table: Table) -> Array:
-            # The server must not choose another model than the plan's, so the site checks that it lacks exactly these.
+            # The server must not choose another model than the plan's, so the site checks that it lacks exactly these
+            # covariates. If it does not, the mask is false everywhere, and the fit gets no rows.
             is_confirmed = set(survey.list_lacking(table)) == set(refit.omitted)
             return site.find_rows(table) & is_confirmed
 
@@ -101,20 +109,22 @@ class SiteFits:
             RunError: no site has a fit, or a disclosure rule withholds one.
         """
         labels = [site.label for site in list_groups(SITE, outcomes.sites)]
-        parts = [_REFIT + label if _REFIT + label in outcomes else label for label in labels]
-        outcomes.collect(parts)
+        last_fits = [_REFIT + label if _REFIT + label in outcomes else label for label in labels]
+        outcomes.collect(last_fits)  # called only for its error, which it raises if all of them have failed
 
         fits = []
         remarks = []
         withheld = {}
-        for site, label, part in zip(outcomes.sites, labels, parts, strict=True):
+        for site, label, part in zip(outcomes.sites, labels, last_fits, strict=True):
             survey = outcomes.answers.get(_SURVEY + label)
             omitted = _list_flagged(outcomes, label, MISSING, CONSTANT)
             model = omit_covariates(self.model, omitted)
 
-            if survey is not None and survey.notes[EMPTY_SITES] == len(labels):
+            # A survey selects no rows at the other sites, so they always count as empty. If all do, so does this one.
+            has_no_outcomes = survey is not None and survey.notes[EMPTY_SITES] == len(labels)
+            if has_no_outcomes:
                 remarks.append(f"The site {site} is left out: it has no values of the outcome.")
-            elif model is None:
+            elif model is None:  # no term remains
                 remarks.append(f"The site {site} is left out: it lacks different values of {', '.join(omitted)}.")
             elif outcomes.may_be_withheld(part):
                 withheld[site] = outcomes.failures[part]
@@ -123,11 +133,15 @@ class SiteFits:
             else:
                 fit = get_exact(outcomes[part]).fit
                 assert isinstance(fit, Fit)
-                fits.append(
-                    SiteFit(
-                        site, model, [*omitted, *fit.left_out], outcomes[part], fit, model.list_reference_levels(fit)
-                    )
+                site_fit = SiteFit(
+                    site=site,
+                    model=model,
+                    omitted=[*omitted, *fit.left_out],
+                    answer=outcomes[part],
+                    fit=fit,
+                    references=model.list_reference_levels(fit),
                 )
+                fits.append(site_fit)
                 remarks += _describe_omissions(outcomes, site, label)
 
         if withheld:

@@ -1,4 +1,8 @@
-"""The view of a party's table that a part of a compound query gets: further columns, other weights, and some of the rows."""
+"""The view of a party's table that a part of a compound query gets: further columns, other weights, and some of the rows.
+
+A compound query runs other queries as its *parts*, such as one for each group or fold. A part may be compound itself, so it is
+identified by its *path*, the names of the parts that lead to it. Its view is built by applying each of them in turn.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +43,10 @@ class ViewCache:
     """
 
     def __init__(self) -> None:
+        # The views are valid only for this table, and for this query, position among the parties and output checker.
         self._table: TypedTable | None = None
-        self._owner: object = None
+        self._context: object = None
+
         self._views: dict[PartPath, PartyRows] = {}
         self._sizes: dict[PartPath, int] = {}
 
@@ -49,10 +55,10 @@ class ViewCache:
 
     def retain(self, query: object, data: PartyRows, paths: Collection[PartPath]) -> None:
         """Drop all views but those of these parts of this query, on this party's current rows."""
-        owner = (query, data.position, data.shard.output_checker)
-        is_current = data.shard.table is self._table and owner == self._owner
+        context = (query, data.position, data.shard.output_checker)
+        is_current = data.shard.table is self._table and context == self._context
         self._table = data.shard.table
-        self._owner = owner
+        self._context = context
 
         self._views = {path: view for path, view in self._views.items() if is_current and path in paths}
         self._sizes = {path: self._sizes[path] for path in self._views}
@@ -61,7 +67,15 @@ class ViewCache:
     def open(
         self, data: PartyRows, study: StudyOutline, path: PartPath, parts: Sequence[ResolvedPart]
     ) -> Iterator[PartyRows]:
-        """Yield the data as the last of the parts along a path sees it. ``study`` is the outline that holds for ``data``."""
+        """Yield a part's view, from the cache or newly built, and keep it afterwards if there is room.
+
+        Args:
+            data: the party's whole data.
+            study: the outline of the criteria and variables that have been applied to ``data``.
+            path: the part's path, which is its key in the cache.
+            parts: the parts along that path, outermost first.
+        """
+        # The view leaves the cache while it is in use. The query may attach more to it, so it is measured again afterwards.
         self._sizes.pop(path, None)
         view = self._views.pop(path, None)
         if view is None:
@@ -69,13 +83,17 @@ class ViewCache:
             for part, setup in parts:
                 view = make_view(view, part, study)
                 study = setup.study
+
+            # The row cache is keyed by the table object, so even a part that changes nothing needs an object of its own.
             if view.shard.table is not None:
                 view = _replace_table(view, copy.copy(view.shard.table))
 
-        yield dataclasses.replace(view, key=data.key)
+        yield dataclasses.replace(view, key=data.key)  # a cached view has the footprint key of an earlier exchange
 
         table = view.shard.table
-        if table is None or self._table is None:  # only a typed table tells whether the rows are still the same
+        if (
+            table is None or self._table is None
+        ):  # without a table object, `retain` cannot tell if the rows have changed
             return
 
         size = row_cache.count_bytes(table) + _BYTES_PER_ROW * len(self._table)
@@ -85,7 +103,10 @@ class ViewCache:
 
 
 def make_view(data: PartyRows, part: Part, study: StudyOutline) -> PartyRows:
-    """Return the data as a part sees it. ``study`` is the outline that holds for ``data``."""
+    """Return the data with one part's columns added, its weights applied and its rows selected, in that order.
+
+    ``study`` is the outline of the criteria and variables that have already been applied to ``data``.
+    """
     for name, compute in part.columns.items():
         values, data = _read(data, compute, study)
         data = _replace_table(data, Table(data.shard).to_typed().with_derived_column(name, values))
@@ -102,7 +123,10 @@ def make_view(data: PartyRows, part: Part, study: StudyOutline) -> PartyRows:
 
 
 def _read(data: PartyRows, compute: Callable[[Table], Array], study: StudyOutline) -> tuple[Array, PartyRows]:
-    """Return what a function computes from the table, and the data with the record of the columns that it has read."""
+    """Return what a function computes from the table, and the data with the record of the columns that it has read.
+
+    The site's policy must also allow the columns that only shape a view, so the view carries that record.
+    """
     table = Table(data.shard, position=data.position, study=study, site=data.site)
     values = compute(table)
     names_read = data.names_read | table.reading.columns

@@ -5,6 +5,10 @@ of its own outcome in its fitted value, so a model with h_i = 1 reproduces that 
 columns that differ for one person, and a value that dwarfs all others each give about 1. The leverage of a person with
 several rows is the largest eigenvalue of their block of the hat matrix.
 
+A site computes its hat values without inverting X^T W X, which may be singular. From that pooled Gram matrix, the Gram-Schmidt
+process gives the combinations of columns that are orthonormal over all sites' rows. These are the *whitened* columns, and h_i is
+the squared norm of row i in them. A person is *isolated* if their leverage exceeds the limit.
+
 The sites add up :func:`compute_gram`, and each then calls :func:`find_blamed_columns` on its own rows. Removing a column
 never raises a leverage, so the design is safe without the columns that any site blames, and needs no second check.
 Removing the people of :func:`find_isolated_rows` instead can raise the leverage of others, so the check is then repeated.
@@ -60,8 +64,9 @@ def find_blamed_columns(
     [False, True, False]
     """
     design = _build_design(rows, weights)
-    is_blamed = np.zeros(len(gram), bool)
+    is_blamed = np.zeros(len(gram), bool)  # entry 0 is the intercept, which is never blamed
 
+    # Each pass removes one column for each isolated person, until nobody is isolated or only the intercept remains.
     while True:
         columns = np.flatnonzero(~is_blamed & (np.diag(gram) > 0))
         if len(columns) < 2:
@@ -72,8 +77,10 @@ def find_blamed_columns(
         if not directions:
             return is_blamed[1:]
 
+        # Whitened column j is what column j adds to those before it, so a direction's largest entry names the column to blame.
         without_intercept = np.abs(directions)[:, 1:]
-        is_blamed[columns[1 + without_intercept.argmax(axis=1)]] = True
+        largest_entries = 1 + without_intercept.argmax(axis=1)
+        is_blamed[columns[largest_entries]] = True
 
 
 def find_isolated_rows(
@@ -98,13 +105,16 @@ def find_dependencies(gram: Array, *, precision: float = 1e-13) -> list[Array]:
     >>> find_dependencies(compute_gram(np.column_stack([dose, 2 * dose])))[0].round(6).tolist()
     [0.0, -2.0, 1.0]
     """
-    if not gram[0, 0] > 0:
+    if not gram[0, 0] > 0:  # the intercept's entry is the total weight, so there are no rows
         return []
 
     norms = np.sqrt(np.where(np.diag(gram) > 0, np.diag(gram), 1.0))
     coefficients, squares = _orthogonalize(gram / np.outer(norms, norms), precision)
-    coefficients[np.abs(coefficients) < np.sqrt(precision)] = 0
-    return [coefficients[column] * norms[column] / norms for column in np.flatnonzero(np.isinf(squares))]
+    coefficients[np.abs(coefficients) < np.sqrt(precision)] = 0  # these are rounding errors
+
+    # The coefficients are converted back to the columns' own units, such that the dependent column's is 1.
+    dependent_columns = np.flatnonzero(np.isinf(squares))
+    return [coefficients[column] * norms[column] / norms for column in dependent_columns]
 
 
 def _build_design(rows: Array, weights: Array | None) -> Array:
@@ -117,13 +127,26 @@ def _build_design(rows: Array, weights: Array | None) -> Array:
 
 
 def _orthogonalize(cosines: Array, precision: float) -> tuple[Array, Array]:
-    """Return the coefficients of each column's residual on the earlier ones, and its sum of squares; infinity for none."""
+    """Run the Gram-Schmidt process on a design of which only the Gram matrix is known.
+
+    A combination of columns is represented by its coefficients, so the inner product of two is ``a @ cosines @ b``.
+
+    Args:
+        cosines: the Gram matrix of the columns, each scaled to a norm of 1.
+        precision: a bound on its relative error.
+
+    Returns:
+        A matrix whose row j holds the coefficients of column j's residual on the earlier columns, and each residual's sum of
+        squares. That is infinity for a residual that is zero within the precision, so that dividing by it removes the column.
+    """
     coefficients = np.eye(len(cosines))
     squares = np.full(len(cosines), np.inf)
-    for column, residual in enumerate(coefficients):
+    for column, residual in enumerate(coefficients):  # each row starts as the column itself, and is changed in place
         earlier = coefficients[:column]
         for _ in range(2):  # the second pass removes the rounding error of the first
-            residual[:] -= (earlier @ (cosines @ residual) / squares[:column]) @ earlier
+            inner_products = earlier @ (cosines @ residual)
+            projections = inner_products / squares[:column]
+            residual[:] -= projections @ earlier
 
         remainder = residual @ cosines @ residual
         if remainder > precision * (residual @ residual):
@@ -137,8 +160,9 @@ def _whiten(gram: Array, design: Array, precision: float) -> Array:
     coefficients, squares = _orthogonalize(gram / np.outer(norms, norms), precision)
     residuals = design @ (coefficients / norms).T
 
-    # Squaring loses half of the digits, so a column that looks redundant may still differ from the others in one row.
-    # The site's own sum of squares then stands for the pooled one, which can only overstate a leverage.
+    # The Gram matrix holds squares, which lose half of the digits. So a column that looks redundant there may still differ from
+    # the others in one row. If the site's own residuals exceed their rounding error, their sum of squares stands for the pooled
+    # one, which can only overstate a leverage. Otherwise the sum stays infinite, and the whitened column is zero.
     is_unresolved = np.isinf(squares)
     rounding_error = _ROUNDING_MARGIN * precision * np.abs(coefficients[is_unresolved]).sum(axis=1)
     own_squares = (residuals[:, is_unresolved] ** 2).sum(axis=0)

@@ -1,4 +1,9 @@
-"""A driver's call ``query``."""
+"""The coordinator's handler for a driver's call ``query``, which runs an analytics query that the plan declares.
+
+Two answers that cover nearly the same people would reveal the others by subtraction. The coordinator therefore keeps the
+*footprints* of its exact answers, which identify the rows behind each sum, and every later answer is checked against them; see
+:mod:`hansa.analytics.disclosure.near_sums`.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +26,22 @@ async def query(coordinator: Coordinator, name: str) -> Answer:
 
     if name not in coordinator.state.answers:
         analysis = limits.analyses[name]
-        numbers = limits.query_numbers[name]
         summation = make_summation(limits.aggregation, analysis.terms())
-        me = NestedParty(coordinator.me, offset=numbers.start - 1)
 
+        # A query counts its rounds from 1. On the wire, they are shifted into the range that is reserved for this query.
+        wire_rounds = limits.query_numbers[name]
+        me = NestedParty(coordinator.me, offset=wire_rounds.start - 1)
+
+        # An empty list of footprints means that other queries may follow, and None that the plan has no others.
         state = coordinator.state
-        earlier = state.footprints
-        has_siblings = len(limits.analyses) > 1
-        answer, footprints = await analysis.run_server(summation, me, earlier=earlier if has_siblings else None)
+        earlier_footprints = state.footprints
+        has_other_queries = len(limits.analyses) > 1
+        to_compare = earlier_footprints if has_other_queries else None
+        answer, new_footprints = await analysis.run_server(summation, me, earlier=to_compare)
 
-        memory = pack_memory(state.stage_memory, earlier + add_to_path(name, footprints), coordinator.state.notes)
+        # The state stores the footprints in one field with the aggregation's memory and the round's notes, which stay as they are.
+        footprints = earlier_footprints + add_to_path(name, new_footprints)
+        memory = pack_memory(state.stage_memory, footprints, coordinator.state.notes)
         coordinator.update(answers={**state.answers, name: answer}, memory=memory)
 
     return coordinator.state.answers[name]

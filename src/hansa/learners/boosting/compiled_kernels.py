@@ -6,6 +6,13 @@ start no threads, and are therefore safe in a forked process.
 
 Compiled code checks its indices only with ``boundscheck``. For the other kernels, the callers check them beforehand.
 An index that is read from an array is cast to an unsigned type, which saves the test for a negative one.
+
+The kernels share these terms:
+
+- A *code* is the index of the bin into which a value falls. ``codes`` has the shape (features, rows).
+- A bin has three sums: the gradient, the Hessian and the count of its rows. A feature's last bin is that of missing values.
+- ``histograms`` has the shape (leaves, features, bins, 3). A leaf's *slot* is its index on the first axis.
+- A *cell* is one bin of one feature.
 """
 
 from __future__ import annotations
@@ -176,7 +183,11 @@ def search_edges(edges: Array, values: Array, missing_code: int, codes: Array) -
 
 @_compile(_input(int32), _input(int32))
 def select_rows(row_leaves: Array, node_slots: Array) -> tuple[Array, Array]:
-    """Return the rows whose leaf has a slot that is not negative, and those slots."""
+    """Return the rows whose leaf has a slot that is not negative, and those slots.
+
+    ``row_leaves`` has each row's leaf, and ``node_slots`` each node's slot. A leaf of -1 becomes the largest unsigned integer,
+    and so gets the last entry of ``node_slots``, as it would in NumPy.
+    """
     rows = np.empty(len(row_leaves), np.intp)
     slots = np.empty(len(row_leaves), np.int32)
     last_node = np.uint32(len(node_slots) - 1)
@@ -212,13 +223,14 @@ def _add_row(_: Any, cells: Any, position: Any, gradient: Any, hessian: Any) -> 
 @_subroutine
 def _sort_by_slot(rows: Array, slots: Array, grad_hess: Array, n_slots: int) -> tuple[Array, Array, Array]:
     """Do a stable counting sort; return where each slot starts and the last one ends, the rows, and their ``grad_hess``."""
+    # Each slot is counted two entries to its right, so the cumulative sum leaves its start in entry ``slot + 1``.
     starts = np.zeros(n_slots + 2, np.uintp)
     for index in range(len(slots)):
         starts[np.uintp(slots[index] + 2)] += np.uintp(1)
     for slot in range(n_slots):
         starts[slot + 2] += starts[slot + 1]
 
-    # Entry ``slot + 1`` begins as the slot's start, and moves on to its end.
+    # Entry ``slot + 1`` begins as the slot's start, and moves on to its end, which is the next slot's start.
     sorted_rows = np.empty(len(rows), np.uintp)
     terms = np.empty((len(rows), 2))
     for index in range(len(rows)):
@@ -236,31 +248,44 @@ def _sort_by_slot(rows: Array, slots: Array, grad_hess: Array, n_slots: int) -> 
 def accumulate(codes: Array, columns: Array, rows: Array, slots: Array, grad_hess: Array, histograms: Array) -> bool:
     """Overwrite the ``columns`` of the histograms with those of ``codes``; return False if a code has no bin.
 
-    A pass adds the rows of one leaf for a few features, into working cells that fit the L1 cache. Consecutive rows of an
-    indicator often share a bin, so each must wait for the last; the other features of the pass fill that time. A pass therefore
-    takes features that are far apart, since a table's indicators tend to be neighbours.
+    The rows are taken in chunks, and each chunk is sorted by slot. A *pass* then adds the rows of one slot for four features at
+    once. Each of those has a *lane* of working cells, which together fit the L1 cache. The lanes are loaded from the histogram
+    before the rows are added, and stored back afterwards.
+
+    Consecutive rows of a binary feature often share a bin, so each addition must wait for the one before; the other lanes fill
+    that time. A table's binary features tend to be neighbours, so a pass takes features that are far apart: lane ``k`` of pass
+    ``p`` has the feature ``p + k * n_passes``.
+
+    Args:
+        codes: the bins of some features, for all rows.
+        columns: the index of each of those features in ``histograms``.
+        rows, slots: the rows to add, and the slot of each.
+        grad_hess: the gradient and the Hessian of all rows, shape (rows, 2).
+        histograms: the result.
     """
     n_slots, _, bins, _ = histograms.shape
-    last_line = len(codes) - 1
-    n_passes = last_line // _COLUMNS_PER_PASS + 1
+    last_feature = len(codes) - 1
+    n_passes = last_feature // _COLUMNS_PER_PASS + 1
 
-    # Aligned cells never straddle two cache lines.
+    # Aligned cells never straddle two cache lines, so they begin at the next address that is a multiple of a cell's size.
     memory = np.zeros(_COLUMNS_PER_PASS * _LANE + _CELL)
-    cells = memory[_CELL - np.intp(memory.ctypes.data) // 8 % _CELL :]
+    misalignment = np.intp(memory.ctypes.data) // 8 % _CELL  # in float64 entries
+    cells = memory[_CELL - misalignment :]
 
     # A chunk's codes stay in the cache for all its leaves. It must have enough rows to repay the copying of the cells.
     chunk = max(_MIN_CHUNK, 16 * n_slots * bins)
     for first in range(0, len(rows), chunk):
         end = first + chunk
         starts, sorted_rows, terms = _sort_by_slot(rows[first:end], slots[first:end], grad_hess, n_slots)
-        for number in range(n_passes):
+        for pass_index in range(n_passes):
             for slot in range(n_slots):
+                # The first chunk must overwrite every histogram, even that of a slot without rows.
                 if first and starts[slot] == starts[slot + 1]:
                     continue
 
                 # If the features do not divide evenly, the spare lanes repeat the last one, and are not stored.
                 for lane in range(_COLUMNS_PER_PASS):
-                    column = columns[min(number + lane * n_passes, last_line)]
+                    column = columns[min(pass_index + lane * n_passes, last_feature)]
                     _load_cells(cells[lane * _LANE :], histograms[slot, column], is_empty=first == 0)
 
                 for index in range(starts[slot], starts[slot + 1]):
@@ -268,15 +293,16 @@ def accumulate(codes: Array, columns: Array, rows: Array, slots: Array, grad_hes
                     gradient = terms[index, 0]
                     hessian = terms[index, 1]
                     for lane in range(_COLUMNS_PER_PASS):
-                        code = codes[np.uintp(min(number + lane * n_passes, last_line)), row]
+                        code = codes[np.uintp(min(pass_index + lane * n_passes, last_feature)), row]
                         _add_row(cells, lane * _LANE + _CELL * np.intp(code), gradient, hessian)
 
                 for lane in range(_COLUMNS_PER_PASS):
-                    line = number + lane * n_passes
-                    if line <= last_line:
-                        _store_cells(cells[lane * _LANE :], histograms[slot, columns[line]])
+                    feature = pass_index + lane * n_passes
+                    if feature <= last_feature:
+                        _store_cells(cells[lane * _LANE :], histograms[slot, columns[feature]])
 
-    # Every uint8 has a working cell, which spares the inner loop a check. Those beyond the bins are never cleared.
+    # Every uint8 has a working cell, which spares the inner loop a check. Those beyond the bins are never cleared, so a
+    # count in one of them, which is its third entry, shows that some code had no bin.
     for lane in range(_COLUMNS_PER_PASS):
         for code in range(bins, 256):
             if cells[lane * _LANE + _CELL * code + 2]:
@@ -304,7 +330,11 @@ def _store_cells(cells: Array, histogram: Array) -> None:
 
 @_compile(_input(uint8, 2), _input(int32), _input(int32), _input(boolean, 2), int32[::1])
 def descend(codes: Array, column: Array, child: Array, left: Array, nodes: Array) -> None:
-    """Move each row from its entry of ``nodes`` down to its leaf; the other arguments are the fields of a tree."""
+    """Move each row from its entry of ``nodes`` down to its leaf; the other arguments are the fields of a tree.
+
+    A node splits on ``column[node]``, which is -1 at a leaf. If ``left[node, code]``, a row goes to ``child[node]``, and
+    otherwise to the node after that.
+    """
     # With a table of each node's successors, in which a leaf leads to itself, a step has no branch to mispredict.
     n_nodes, bins = left.shape
     successors = np.empty((n_nodes, bins), np.uint32)
@@ -337,7 +367,19 @@ def _score_leaf(gradient: float, hessian: float, max_step: float) -> float:
 
 @_compile(_input(float64, 3), _input(float64), _input(boolean), float64, float64, float64)
 def scan_cuts(histogram: Array, total: Array, allowed: Array, min_rows: float, l2: float, max_step: float) -> Cut:
-    """Return the best cut of one leaf."""
+    """Return the best cut of one leaf.
+
+    A cut sends a feature's bins up to some one to the left, and its missing values to either side. Its gain is half the
+    children's :func:`_score_leaf` less the parent's.
+
+    Args:
+        histogram: the leaf's sums, shape (features, bins, 3).
+        total: the gradient, the Hessian and the count of all its rows.
+        allowed: whether it may split on each feature.
+        min_rows: the fewest rows that a child may have.
+        l2: the penalty that is added to each Hessian.
+        max_step: the bound on the magnitude of a leaf's value.
+    """
     best = (-np.inf, 0, 0, 0, (0.0, 0.0, 0.0))
     parent_score = _score_leaf(total[0], total[1] + l2, max_step)
     for column in range(len(histogram)):
@@ -372,7 +414,12 @@ def scan_cuts(histogram: Array, total: Array, allowed: Array, min_rows: float, l
 
 @_compile(_input(float64, 4), _input(intp), float64, float64[:, :, ::1], boundscheck=True)
 def pack_cells(histograms: Array, cells: Array, radix: float, sums: Array) -> None:
-    """Write each leaf's total and its ``cells`` to ``sums``. Unless ``radix`` is 0, a Hessian and its count share an entry."""
+    """Write each leaf's total and its ``cells`` to ``sums``. Unless ``radix`` is 0, a Hessian and its count share an entry.
+
+    This shortens a party's message. ``cells`` lists the bins to send, each as ``feature * bins + code``. Entry 0 of
+    ``sums[leaf]`` is the total, and entry ``1 + i`` is ``cells[i]``. Each holds (gradient, Hessian, count) or, with a radix,
+    (gradient, Hessian * radix + count). The sums are integers in fixed point, and the radix exceeds every count.
+    """
     n_leaves, columns, bins, _ = histograms.shape
     flat = histograms.reshape(n_leaves, columns * bins, 3)
     for leaf in range(n_leaves):
@@ -383,7 +430,7 @@ def pack_cells(histograms: Array, cells: Array, radix: float, sums: Array) -> No
             count += flat[leaf, cell, 2]
 
         for entry in range(1 + len(cells)):
-            if entry:
+            if entry:  # entry 0 keeps the total from above
                 cell = cells[entry - 1]
                 gradient = flat[leaf, cell, 0]
                 hessian = flat[leaf, cell, 1]
@@ -404,7 +451,9 @@ def unpack_cells(sums: Array, cells: Array, radix: float, units: Array, histogra
     for leaf in range(n_leaves):
         column = 0
         for entry in range(1 + len(cells)):
-            hessian, count = sums[leaf, entry, 1], sums[leaf, entry, -1]
+            # With a radix, both indices read the same packed number.
+            hessian = sums[leaf, entry, 1]
+            count = sums[leaf, entry, -1]
             if radix:
                 hessian = np.floor(hessian / radix)
                 count -= hessian * radix
@@ -418,6 +467,7 @@ def unpack_cells(sums: Array, cells: Array, radix: float, units: Array, histogra
                     histograms[leaf, column, code, statistic] = values[statistic]
                     histograms[leaf, column, -1, statistic] -= values[statistic]
             else:
+                # The total comes first. Every feature's last bin starts from it, and each later cell is subtracted there.
                 for feature in range(columns):
                     for statistic in range(3):
                         histograms[leaf, feature, -1, statistic] = values[statistic]
