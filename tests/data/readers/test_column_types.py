@@ -151,3 +151,11 @@ def test_invalid_cell_is_shown_in_error(values: list[str], value_format: dict[st
     with pytest.raises(DataError) as caught:
         parse_column(values, **value_format)
     assert message in str(caught.value)
+
+
+@pytest.mark.parametrize("text", [",123,456", ".123,456"])
+def test_a_separator_is_no_sign(text):
+    spelling = ValueFormat(thousands=",")
+    assert spelling.parse_number("-123,456") == -123_456
+    with pytest.raises(ValueError, match="123"):
+        spelling.parse_number(text)

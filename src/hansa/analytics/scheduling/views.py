@@ -91,9 +91,9 @@ class ViewCache:
         yield dataclasses.replace(view, key=data.key)  # a cached view has the footprint key of an earlier exchange
 
         table = view.shard.table
-        if (
-            table is None or self._table is None
-        ):  # without a table object, `retain` cannot tell if the rows have changed
+
+        # Without a table object, `retain` cannot tell whether the rows have changed.
+        if table is None or self._table is None:
             return
 
         size = row_cache.count_bytes(table) + _BYTES_PER_ROW * len(self._table)

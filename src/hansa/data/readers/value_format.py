@@ -159,7 +159,7 @@ class ValueFormat:
 
         mark = re.escape(thousands)
         point = re.escape(self.decimal)
-        sign = r"\D?"
+        sign = rf"[^\d{mark}{point}]?"
         groups = rf"\d{{1,3}}({mark}\d{{3}})+"
         fraction = rf"({point}\d*)?"
         if not re.fullmatch(f"{sign}{groups}{fraction}%?", text):
