@@ -248,9 +248,9 @@ def test_every_row_names_true_senders_and_readers(folder, on_nodes):
         ("secure_scores:_contribute", "secure_scores:send_scores"),
         ("secure_scores:_contribute`", "secure_scores:_contribute`, `horizontal.engine.client:gone`"),
         ("secure_scores:_contribute`", "secure_scores:_contribute`, `horizontal.engine.client_evaluation:evaluate`"),
-        ("difference)` | server |", "difference)` | server, as a sum |"),
-        ("difference)` | server |", "difference)` | sites |"),
-        ("difference)` | server |", "difference)` | server, sites |"),
+        ("has_competing)` | server |", "has_competing)` | server, as a sum |"),
+        ("has_competing)` | server |", "has_competing)` | sites |"),
+        ("has_competing)` | server |", "has_competing)` | server, sites |"),
     ],
     ids=["no row", "other sender", "unknown function", "idle function", "not masked", "other reader", "extra reader"],
 )
