@@ -370,7 +370,7 @@ class SecureSum(SecureSumBase[S]):
             rounding = me.secret(ROUNDING_LABEL, occasion.round)
             layout = get_summed_layout(occasion)
             encoder: Encoder = partial(self._encode_input, value, len(members), occasion.scalars, rounding, layout)
-            if can_stream(me, value):
+            if can_stream(value, me):
                 encoder = partial(self.stream_numbers, value, len(members), occasion.scalars, rounding, layout)
 
             size = value.values.size if isinstance(value, Integers) else None
@@ -521,7 +521,7 @@ class SecureSum(SecureSumBase[S]):
         if get_secure_sum_emulation(me) is not None:
             add_masks = None
 
-        if add_masks is mask and can_stream(me, value):
+        if add_masks is mask and can_stream(value, me):
             streamed = await me.compute(self.stream_numbers, value, len(graph.names), context.scalars, rounding, layout)
             seeds = derive_mask_seeds(graph, me.name, secrets, dealers)
             return Masked(context.round, *streamed.mask(seeds))

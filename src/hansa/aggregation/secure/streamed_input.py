@@ -61,7 +61,7 @@ class StreamedInput:
         return Tensor(None, vector), masked_words.tobytes()
 
 
-def can_stream(me: Party, value: object) -> TypeGuard[Bounded]:
+def can_stream(value: object, me: Party) -> TypeGuard[Bounded]:
     """Return whether an input is a large update, and the party writes its messages to files."""
     if not isinstance(value, Bounded) or value.update.delta.shape[0] < MIN_STREAMED_SIZE:
         return False
