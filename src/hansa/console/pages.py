@@ -46,7 +46,7 @@ def header(
         csrf_token: the session's token.
         path: the requested path, whose link is marked as current.
         pending: the requests that wait at a node; None if that is not known.
-        outcome: that of the action which has led to this page.
+        outcome: the result of the action that has led to this page.
     """
     if path.startswith(("/runs/", "/compare")):
         current = "/"

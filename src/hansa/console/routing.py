@@ -38,7 +38,7 @@ class Context:
         reauthenticate: raises a ``HansaError`` if the session has ended or its member was revoked. For long responses.
         is_cached: returns whether ``reauthenticate`` can answer without asking the hub. It raises if the session has ended.
         form: the fields of a POST request.
-        outcome: that of the action which has led to this page, if any.
+        outcome: the result of the action that has led to this page, if any.
     """
 
     request: Request

@@ -17,8 +17,17 @@ _WORD: Final = re.compile(r"[^ _./-]*[ _./-]|.+", re.DOTALL)
 
 
 def measure_label(label: str) -> float:
-    """Return the approximate width of a label. Column names are often in capitals, which are wider."""
-    return sum(11.0 if east_asian_width(char) in "WF" else 7.9 if char.isupper() else 6.3 for char in label)
+    """Return the approximate width of a label."""
+    return sum(map(_measure_character, label))
+
+
+def _measure_character(character: str) -> float:
+    is_full_width = east_asian_width(character) in ("W", "F")
+    if is_full_width:
+        return 11.0
+
+    # Column names are often in capitals, which are wider than other letters.
+    return 7.9 if character.isupper() else 6.3
 
 
 def wrap_label(label: str, width: float) -> list[str]:

@@ -53,10 +53,10 @@ def table(
 
     Paper cannot scroll, so a wide table of numbers is printed in several parts, each of which repeats the first column.
     """
-    whole = _render_block("table", head, rows, kind, foot)
+    full_table = _render_block("table", head, rows, kind, foot)
     groups = _group_columns(head, rows) if kind == "numbers" else []
     if len(groups) < 2:
-        return whole
+        return full_table
 
     def select[T](cells: Sequence[T], group: slice) -> list[T]:
         return [*cells[:1], *cells[group]]
@@ -65,7 +65,7 @@ def table(
         _render_block("table", select(head, group), [select(row, group) for row in rows], kind, select(foot, group))
         for group in groups
     ]
-    return _render_block("screen_or_paper", whole, EMPTY.join(parts))
+    return _render_block("screen_or_paper", full_table, EMPTY.join(parts))
 
 
 def _group_columns(head: Sequence[str], rows: Sequence[Sequence[object]]) -> list[slice]:

@@ -63,7 +63,7 @@ def render_disclosures(run: SavedRun) -> Markup:
 
 
 def list_largest(run: SavedRun) -> list[str]:
-    """Return a clause on each of the few classes of messages that carried the most bytes."""
+    """Describe the message classes with the largest traffic, each in a clause that names its receiver."""
     declared = () if run.statement is None else run.statement.disclosures
     sent = [item for item in declared if item.receiver != OBSERVER and _was_sent(run, item)]
     sent.sort(key=lambda item: -run.get_traffic(item.message).get("bytes", 0))

@@ -550,7 +550,7 @@ def _explain_no_result(run: SavedRun) -> str:
 
 
 def _render_configuration(run: SavedRun) -> Markup:
-    """Render the plan's main settings that the summary lacks: those of the query, the data and the rounds."""
+    """Render the query's settings, the data and the rounds, which the summary does not give in full."""
     plan = facts.read_settings(run)
     protocol = get_table(plan, "protocol")
     query, query_settings = facts.get_query(run)

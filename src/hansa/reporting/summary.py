@@ -165,11 +165,15 @@ def _describe_data(run: SavedRun) -> str:
 
     # A folder lists only the first members.
     n_sites = max(len(present), round(run.number("parties") or 0)) if is_under_way else len(present)
-    sites = format_count(n_sites, "device" if fleet.is_fleet(run) else "site") if n_sites else "the sites"
+    noun = "device" if fleet.is_fleet(run) else "site"
+    sites = format_count(n_sites, noun) if n_sites else "the sites"
+
     if not is_under_way:
         text = f"Requested from {sites}"
+    elif run.virtual:
+        text = f"Simulated as {sites}"
     else:
-        text = f"Simulated as {sites}" if run.virtual else f"Held by {sites}"
+        text = f"Held by {sites}"
 
     sources = _list_sources(run)
     distinct_sources = list(dict.fromkeys(sources.values()))

@@ -119,7 +119,7 @@ class PendingOffer:
         approvals: the valid approvals so far.
         missing: the approvers who have not signed yet.
         before: the last related plan that this node approved; see :func:`~hansa.deployment.guard.run_facts.find_related`.
-        rejections: a sentence on each time that the owner has rejected this run before it was resumed.
+        rejections: who rejected each earlier attempt at this run, when and why, as text for the owner.
     """
 
     run: str

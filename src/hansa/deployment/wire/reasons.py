@@ -227,7 +227,7 @@ class DatasetFrozen(Code, frozen=True, tag="dataset-frozen"):
 
 @final
 class Rejected(Code, frozen=True, tag="rejected"):
-    """The node's owner has rejected the run. Their `reason` is for the submitter alone, so the sentence omits it."""
+    """The node's owner has rejected the run. Their `reason` is for the submitter alone, so the readable text omits it."""
 
     reason: str = ""
 

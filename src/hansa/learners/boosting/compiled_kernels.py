@@ -376,7 +376,7 @@ def scan_cuts(histogram: Array, total: Array, allowed: Array, min_rows: float, l
         histogram: the leaf's sums, shape (features, bins, 3).
         total: the gradient, the Hessian and the count of all its rows.
         allowed: whether it may split on each feature.
-        min_rows: the fewest rows that a child may have.
+        min_rows: the minimum number of rows in a child.
         l2: the penalty that is added to each Hessian.
         max_step: the bound on the magnitude of a leaf's value.
     """
